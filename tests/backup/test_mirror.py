@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
+import pytest
 import trio
 
 import trimq
 from tests.backup.test_backup import fill, run
+from trimq.backup import copying
 from trimq.backup.mirror import Mirror, Track
+from trimq.message.record import unpack_records
 
 Names = Callable[[str], str]
+HANG_S = 120
 
 
 def test_a_cluster_is_followed_while_producers_and_consumers_run(
@@ -27,8 +32,8 @@ def test_a_cluster_is_followed_while_producers_and_consumers_run(
             while not stop.is_set():
                 sent.append((await producer.send(trimq.Message(topic=topic, body=b"%d" % len(sent)))).id)
 
-    async def consume(namesrv: str, seconds: float) -> None:
-        with trio.move_on_after(seconds):
+    async def consume(namesrv: str, enough: Callable[[], bool]) -> None:
+        with trio.fail_after(HANG_S):
             async with (
                 trimq.connect(namesrv) as mq,
                 mq.subscribe(topic, group=late, start=trimq.Start.FIRST) as consumer,
@@ -36,20 +41,26 @@ def test_a_cluster_is_followed_while_producers_and_consumers_run(
                 async for message in consumer:
                     async with message:
                         done.add(message.id)
+                    if enough():
+                        return
 
-    async def once(seconds: float) -> None:
-        """A run that is broken off."""
-        async with trimq.connect(old) as source, trimq.connect(new) as target:
-            with trio.move_on_after(seconds):
-                await Mirror(source, target, tmp_path / "m", [topic], {}).run(lambda _: None)
+    async def once(copied: int) -> None:
+        """A run that is broken off as by Ctrl-C. A deadline would be that of every call in it, which then fails."""
+        async with trimq.connect(old) as source, trimq.connect(new) as target, trio.open_nursery() as nursery:
+            mirror = Mirror(source, target, tmp_path / "m", [topic], {})
+            nursery.start_soon(mirror.run, lambda _: None)
+            with trio.fail_after(HANG_S):
+                while mirror.stands.copied < copied:  # noqa: ASYNC110  (a figure, without an event)
+                    await trio.sleep(0.01)
+            nursery.cancel_scope.cancel()
 
     async def main() -> None:
         stop = trio.Event()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(produce, stop)
-            nursery.start_soon(consume, old, 4)
-            for seconds in (1.5, 0.5, 2.0):
-                await once(seconds)
+            nursery.start_soon(consume, old, lambda: len(done) == 200)
+            for copied in (500, 1, 200):
+                await once(copied)
             stop.set()
 
     trio.run(main)
@@ -59,9 +70,23 @@ def test_a_cluster_is_followed_while_producers_and_consumers_run(
     before = trio.run(everything_up_to, old, topic, [group, late])
     assert before == trio.run(everything_up_to, new, topic, [group, late])
     assert sum(len(queue) for key, queue in before.items() if isinstance(key, int)) == 300 + len(sent)
-    assert 0 < len(done) < 300 + len(sent) or len(sent) < 50
-    trio.run(consume, new, 8)
+    assert len(done) == 200
+    trio.run(consume, new, lambda: len(done) == 300 + len(sent))
     assert done >= set(sent)
+
+
+def test_a_copy_that_got_no_answer_says_that_it_can_go_on(old: str, fresh: Names) -> None:
+    topic = fresh("t")
+
+    async def main() -> None:
+        async with trimq.connect(old) as mq, mq.pull() as reader, mq.producer() as producer:
+            queue = (await mq.send(topic, b"x")).queue
+            records = unpack_records((await reader.read_stored(queue, 0, max=1, wait=10)).body)
+            with pytest.raises(trimq.errors.SendUnknown, match="it goes on where it stopped"):
+                await copying.Copy(producer, trimq.Queue(topic, "gone", 0)).put(records)
+
+    with patch.object(copying, "PATIENCE_S", 0.2):
+        trio.run(main)
 
 
 async def everything_up_to(namesrv: str, topic: str, groups: list[str]) -> dict[object, object]:

@@ -181,6 +181,9 @@ async def define(mq: trimq.Client, name: str, broker: Broker) -> None:
         there = table.get(config.topicName)
         return there is None or there.perm != WRITABLE or there.writeQueueNums < config.writeQueueNums
 
+    if there := next((table[each] for each in broker.topics if each in table), None):
+        # Changes nothing, but goes through the log: after it, all that an interrupted copy sent can be read.
+        await _put_topic(instance, name, there, there.perm)
     await side_by_side(topic, [config for config in broker.topics.values() if lacks(config)], most=AT_ONCE)
     known = decode_body(await _ask(instance, name, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG), _Groups)
 

@@ -12,7 +12,7 @@ import anyio
 
 import trimq
 from trimq.client.options import ProducerOptions
-from trimq.errors import BadRequest, TrimqError
+from trimq.errors import BadRequest, NotStored, SendUnknown, TrimqError
 from trimq.message.compression import decompress
 from trimq.message.ids import offset_message_id
 from trimq.message.properties import DELAYS, MARKS, get
@@ -50,16 +50,26 @@ class Copy:
         self.queue = queue
 
     async def put(self, records: Sequence[Record]) -> list[int]:
-        """Store them and return their offsets. Raises `BadRequest` for the first that was not taken."""
+        """Store them and return their offsets.
+
+        Raises `BadRequest` for the first that was refused, `SendUnknown` when the time was over before all were taken.
+        """
         messages = []
         for record in records:
             body, properties, flag = contents(record)
             message = trimq.Message(topic=self.queue.topic, body=body, flag=flag, id=unique_id(record))
             messages.append((message, properties.decode("utf-8", "replace"), self.queue))
+        sent: list[trimq.Receipt | TrimqError] = [SendUnknown("no answer before the deadline")] * len(records)
         with anyio.move_on_after(PATIENCE_S):
             sent = await self._producer.send_stored(messages)
-        for receipt, record in zip(sent, records, strict=True):
+        for number, (receipt, record) in enumerate(zip(sent, records, strict=True)):
             if isinstance(receipt, TrimqError):
+                if all(isinstance(each, NotStored | SendUnknown) for each in sent[number:]):  # the copy has no hole
+                    raise SendUnknown(
+                        f"{self.queue} takes nothing: {receipt.message}",
+                        id=unique_id(record),
+                        advice="run the command again when that cluster works: it goes on where it stopped",
+                    ) from receipt
                 raise BadRequest(
                     f"{self.queue} does not take the message {unique_id(record)}: {receipt.message}",
                     advice="see the reason; delete the topic there before you begin again",
