@@ -44,6 +44,8 @@ _FALLBACK_EPHEMERAL_START = 32768
 
 _TOKEN = "TRIMQ_CLUSTER_TOKEN"  # noqa: S105 - the name of a variable, not a secret
 
+_CLAIMS_KEPT = 4
+_claims: list[int] = []
 _children: dict[int, tuple[subprocess.Popen[bytes], str]] = {}
 """Our own, by pid, each with its token."""
 
@@ -111,18 +113,30 @@ def taken_port(layout: Layout) -> int | None:
 def free_layout(*, nodes: int, groups: int, start: int = 12_000) -> Layout:
     """A layout whose ports are all free now, below the ephemeral range: what `--base-port 0` means.
 
-    Below that range no outgoing connection of anybody can take a port between this look and the start. The block is
-    drawn, not the first one: two clusters that are made at the same moment would look at the same block, find it free,
-    and one of them would not start.
+    Below that range no outgoing connection of anybody can take a port between this look and the start. Nor can a
+    cluster that is made at the same moment, by this process or another one: the block is claimed.
     """
     limit = _ephemeral_start() - BLOCK_PORTS
     blocks = list(range(start, limit, BLOCK_PORTS))
     random.Random().shuffle(blocks)
     for base in [*blocks, *range(2_000, start, BLOCK_PORTS)]:
         layout = Layout(base_port=base, nodes=nodes, groups=groups)
-        if taken_port(layout) is None:
+        if taken_port(layout) is None and _claim(base):
             return layout
     raise OSError(errno.EADDRINUSE, f"no free block of {BLOCK_PORTS} ports below {limit}")
+
+
+def _claim(base: int) -> bool:
+    """Hold the UDP port of that number, as a lock that ends with this process or with its next few claims."""
+    with socket.socket(type=socket.SOCK_DGRAM) as lock:
+        try:
+            lock.bind(("127.0.0.1", base))
+        except OSError:
+            return False
+        _claims.append(lock.detach())
+    if len(_claims) > _CLAIMS_KEPT:
+        os.close(_claims.pop(0))
+    return True
 
 
 def _ephemeral_start() -> int:
