@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from trimq.cli.admin.session import Session
     from trimq.wire.body.account import AclInfo
 
-__all__ = ["account"]
+__all__ = ["account", "change_rights", "new_secret", "rights_of"]
 
 SECRET_LENGTH: Final = 32
 _WORDS: Final = {
@@ -35,7 +35,7 @@ Rights = list[tuple[str, str]]
 """Resource and action."""
 
 
-def _rights(send: Sequence[str], read: Sequence[str], use: Sequence[str], look: bool) -> Rights:
+def rights_of(send: Sequence[str], read: Sequence[str], use: Sequence[str], look: bool) -> Rights:
     named = {"send": send, "read": read, "use": use, "look": ("*",) if look else ()}
     return [(f"{_WORDS[word][0]}:{name}", _WORDS[word][1]) for word, names in named.items() for name in names]
 
@@ -68,7 +68,7 @@ async def _everywhere(namesrv: str, work: Callable[[Session, str], Awaitable[Non
             await work(session, leader)
 
 
-def _new_secret() -> str:
+def new_secret() -> str:
     return "".join(random.SystemRandom().choices(string.ascii_letters + string.digits, k=SECRET_LENGTH))
 
 
@@ -88,7 +88,7 @@ def add(
     """
     if read and not use:
         use = (name, f"{name}-*")
-    run_async(partial(_add, namesrv, name, _rights(send, read, use, look), admin, secret or _new_secret()))
+    run_async(partial(_add, namesrv, name, rights_of(send, read, use, look), admin, secret or new_secret()))
 
 
 async def _add(namesrv: str, name: str, rights: Rights, admin: bool, secret: str) -> None:
@@ -102,7 +102,7 @@ async def _add(namesrv: str, name: str, rights: Rights, admin: bool, secret: str
         if admin and not session.logged_in:
             session.log_in(name, secret)  # it was the first
         if rights:
-            await _change(session, leader, name, rights)
+            await change_rights(session, leader, name, rights)
 
     await _everywhere(namesrv, work)
     click.echo(f"user    {name}\nsecret  {secret}    (shown only now)\n")
@@ -111,7 +111,7 @@ async def _add(namesrv: str, name: str, rights: Rights, admin: bool, secret: str
     click.echo(f'Go      WithCredentials(primitive.Credentials{{AccessKey: "{name}", SecretKey: "..."}})')
 
 
-async def _change(session: Session, leader: str, name: str, rights: Rights, *, take: bool = False) -> None:
+async def change_rights(session: Session, leader: str, name: str, rights: Rights, *, take: bool = False) -> None:
     """Add actions to the policies of an account, or take them away."""
     from trimq.wire.body.account import AclInfo, PolicyEntry, PolicyInfo
     from trimq.wire.codes import RequestCode
@@ -150,12 +150,12 @@ def _grant_or_revoke(take: bool) -> Callable[..., None]:
     def command(
         name: str, send: tuple[str, ...], read: tuple[str, ...], use: tuple[str, ...], look: bool, namesrv: str
     ) -> None:
-        rights = _rights(send, read, use, look)
+        rights = rights_of(send, read, use, look)
         if not rights:
             fail("name a right: --send, --read, --use or --look")
 
         async def work(session: Session, leader: str) -> None:
-            await _change(session, leader, name, rights, take=take)
+            await change_rights(session, leader, name, rights, take=take)
 
         run_async(partial(_everywhere, namesrv, work))
         click.echo(f"{'taken from' if take else 'given to'} {name}: {_listed(rights)}")
@@ -206,7 +206,7 @@ def rotate(name: str, finish: bool, force: bool, namesrv: str) -> None:
     if finish:
         _user_change(name, namesrv, finish=True, force=force)
         return
-    secret = _new_secret()
+    secret = new_secret()
     _user_change(name, namesrv, password=secret, rotate=True)
     click.echo(f"secret  {secret}    (shown only now)")
     click.echo(f"Change its clients, then: trimq account rotate {name} --finish")
@@ -312,14 +312,14 @@ def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: what a file h
     if not isinstance(table, dict) or any(type(table[key]) is not known.get(key) for key in table):
         raise ValueError(f"[{name}] has something else than lists send, read, use and switches look, admin")
     use = table.get("use") or ([name, f"{name}-*"] if table.get("read") else [])
-    rights = _rights(table.get("send", ()), table.get("read", ()), use, bool(table.get("look")))
+    rights = rights_of(table.get("send", ()), table.get("read", ()), use, bool(table.get("look")))
     return bool(table.get("admin")), rights
 
 
 async def _apply(namesrv: str, plan: dict[str, tuple[bool, Rights]], yes: bool) -> None:
     from trimq.cli.admin.session import open_session
 
-    secrets = {name: _new_secret() for name in plan}
+    secrets = {name: new_secret() for name in plan}
     async with open_session(namesrv) as session:
         steps = [
             step
@@ -377,10 +377,10 @@ async def _steps(
     allowed = _allowed(await _acl_of(session, leader, name)) if known else {}
     there = {(resource, action) for resource, actions in allowed.items() for action in actions}
     if missing := [right for right in rights if right not in there]:
-        give = partial(_change, session, leader, name, missing)
+        give = partial(change_rights, session, leader, name, missing)
         steps.append(_Step(f"{group}: give {name} {_listed(missing)}", give))
     if surplus := sorted(there - set(rights)):
-        take = partial(_change, session, leader, name, surplus, take=True)
+        take = partial(change_rights, session, leader, name, surplus, take=True)
         steps.append(_Step(f"{group}: take from {name} {_listed(surplus)}", take))
     return steps
 

@@ -51,6 +51,7 @@ __all__ = [
     "list_groups",
     "progress_at",
     "reset_by_time",
+    "settings_at",
     "summaries",
     "update_group",
 ]
@@ -274,7 +275,7 @@ async def _update_group(
     async with open_session(namesrv) as session:
 
         async def change(address: str) -> Changes:
-            before = await _settings(session, group, address)
+            before = await settings_at(session, group, address)
             config = {**(before or to_builtins(SubscriptionGroupConfig(groupName=group))), **wanted}
             await session.ask(address, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=encode_body(config))
             return {key: (before.get(key), now) for key, now in wanted.items() if before.get(key) != now}
@@ -288,7 +289,7 @@ class _Groups(Body, frozen=True, kw_only=True):
     subscriptionGroupTable: dict[str, dict[str, Any]] = {}  # noqa: RUF012  (msgspec gives each value a dict of its own)
 
 
-async def _settings(session: Session, group: str, address: str) -> dict[str, Any]:  # Any: what JSON holds
+async def settings_at(session: Session, group: str, address: str) -> dict[str, Any]:  # Any: what JSON holds
     """A consumer group's configuration at one broker; empty when it does not know the group."""
     answer = await session.ask(address, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG)
     return decode_body(answer.body, _Groups).subscriptionGroupTable.get(group, {})
@@ -304,7 +305,7 @@ def group_config(namesrv: str, group: str, as_json: bool) -> None:
     async def run() -> None:
         async with open_session(namesrv) as session:
             asked = await session.leaders()
-            told = await in_parallel(asked.values(), partial(_settings, session, group))
+            told = await in_parallel(asked.values(), partial(settings_at, session, group))
         found = {name: settings for name, settings in zip(asked, told, strict=True) if settings}
         if not found:
             raise NoRoute(f"consumer group {group} is not known", advice="trimq admin consumerGroupList shows all")

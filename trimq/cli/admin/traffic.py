@@ -16,7 +16,7 @@ from trimq.wire.body.stats import BrokerStatsData, read_consume_stats_list
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import StatsDataHeader
 
-__all__ = ["Traffic", "broker_consume_stats", "stats_all", "traffic"]
+__all__ = ["Traffic", "broker_consume_stats", "counted", "stats_all", "traffic"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,11 +78,11 @@ async def traffic(session: Session, topic: str, at: dict[str, str]) -> list[Traf
     """One row for each consumer group of a topic, or one without; `at`: broker name to address of its leader."""
     having = {queues.brokerName for queues in (await known_route(session, topic)).queueDatas}
     addresses = [address for name, address in at.items() if name in having]
-    came, came_day = await _counted(session, "TOPIC_PUT_NUMS", topic, addresses)
+    came, came_day = await counted(session, "TOPIC_PUT_NUMS", topic, addresses)
     readers = await in_parallel(addresses, partial(readers_of, session, topic))
 
     async def one(group: str) -> Traffic:
-        went, went_day = await _counted(session, "GROUP_GET_NUMS", f"{topic}@{group}", addresses)
+        went, went_day = await counted(session, "GROUP_GET_NUMS", f"{topic}@{group}", addresses)
         stats = await in_parallel(addresses, partial(progress_at, session, group, topic))
         behind = sum(lag.behind for part in stats if part is not None for lag in lags_of(part) if lag.topic == topic)
         return Traffic(topic, group, behind, came, went, came_day, went_day)
@@ -91,7 +91,7 @@ async def traffic(session: Session, topic: str, at: dict[str, str]) -> list[Traf
     return await in_parallel(groups, one) or [Traffic(topic, None, 0, came, 0.0, came_day, 0)]
 
 
-async def _counted(session: Session, name: str, key: str, addresses: list[str]) -> tuple[float, int]:
+async def counted(session: Session, name: str, key: str, addresses: list[str]) -> tuple[float, int]:
     """Messages per second now, and within a day, at all these brokers."""
     ext = StatsDataHeader(stats_name=name, stats_key=key).to_ext()
     rate, day = 0.0, 0
