@@ -40,7 +40,7 @@ from broker.features.consumer_lag import ConsumerLag
 from broker.features.consumers import ConsumerProcessor
 from broker.features.delay import ScheduleService
 from broker.features.delay_routing import Placing, Wheel
-from broker.features.feature import ReplicaContext
+from broker.features.feature import Peers, ReplicaContext
 from broker.features.joining import log_in_sync
 from broker.features.live_config import LiveConfig, creation_rules
 from broker.features.long_poll import HoldTable, LongPolling
@@ -246,6 +246,7 @@ class Wiring:
         )
         state.on_accounts.append(access.changed)
         replica = ReplicaContext(config, state, store, intake, replicator, clients, self.env.clock, counters, access)
+        peers = Peers(replica, self.client.invoke)
         forwarder = replicator.forwarder
         goodbyes = Goodbyes(forwarder, trio.current_time, INHERIT_S)
         members = Members(replica, goodbyes)
@@ -297,7 +298,7 @@ class Wiring:
             version=own_version(),
         )
         timers = TimerProcessor(replica, timer)
-        accounts = AccountAdmin(replica, self.client.invoke)
+        accounts = AccountAdmin(replica, peers)
 
         def wake(moved: Mapping[int, int]) -> None:
             """A reset moved consumer groups in these queues: check the requests that wait there."""

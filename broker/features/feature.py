@@ -2,8 +2,19 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
+
+import trio
+
+from broker.metadata import ops
+from broker.server.request import Refused
+from trimq.errors import TrimqError
+from trimq.wire.body.group import Hello
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
 
 if TYPE_CHECKING:
     from broker.auth.access import Access
@@ -16,7 +27,13 @@ if TYPE_CHECKING:
     from broker.store.message_store import MessageStore
     from trimq.env import Clock
 
-__all__ = ["Feature", "ReplicaContext"]
+__all__ = ["Feature", "Peers", "ReplicaContext"]
+
+log = logging.getLogger(__name__)
+
+ASK_S = 2.0
+_WORD_OF_LEVEL = {2: "accounts", 3: "level-3"}
+"""How a broker says in HELLO that it knows a feature level."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,3 +68,40 @@ class Feature:
         self._clock = replica.clock
         self._counters = replica.counters
         self._access = replica.access
+
+
+class Peers(Feature):
+    """Asks the other members of the replica group about themselves."""
+
+    def __init__(self, replica: ReplicaContext, ask: Callable[[str, Command], Awaitable[Command]]) -> None:
+        super().__init__(replica)
+        self._ask = ask
+
+    async def raise_level(self, level: int, brings: str) -> None:
+        """Let the leader write the ops of a feature level. Raises `Refused` unless every member knows them."""
+        if self._intake.view.tables.settings.feature_level >= level:
+            return
+        members = self._replicator.replicas
+        for node, address in (*members.voters, *members.learners):
+            if node == self._replicator.node_id:
+                continue
+            answer = await self.hello(address)
+            if answer is None or _WORD_OF_LEVEL[level] not in Hello.from_json(answer.body).features:
+                raise Refused(
+                    ResponseCode.SYSTEM_ERROR,
+                    f"{node} ({address or 'of unknown address'}) is down or of a version without {brings}:"
+                    " start it, or upgrade it, first",
+                )
+        await self._intake.apply([ops.Feature(level)])
+
+    async def hello(self, address: str) -> Command | None:
+        """A member's answer to HELLO; None when it gives none."""
+        if not address:
+            return None
+        with trio.move_on_after(ASK_S):
+            try:
+                answer = await self._ask(address, Command(code=RequestCode.HELLO))
+                return answer if answer.code == ResponseCode.SUCCESS else None
+            except TrimqError as error:
+                log.debug("no answer", extra={"address": address, "error": str(error)})
+        return None

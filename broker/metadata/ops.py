@@ -42,6 +42,7 @@ __all__ = [
     "FORMAT",
     "LEVEL_OF",
     "OP_BYTES_MAX",
+    "TRIM_LEVEL",
     "ConfigPut",
     "ControlError",
     "Feature",
@@ -61,6 +62,7 @@ __all__ = [
     "Scalar",
     "TopicDel",
     "TopicPut",
+    "Trim",
     "assemble",
     "decode_payload",
     "encode_op",
@@ -383,6 +385,23 @@ class Feature:
         return cls(integer(level))
 
 
+@dataclass(frozen=True, slots=True)
+class Trim:
+    """Queues of a topic begin later: `(queue, first offset)` each. The messages before are deleted."""
+
+    code: ClassVar[int] = 40
+    tid: int
+    firsts: Sequence[tuple[int, int]]
+
+    def fields(self) -> list[Raw]:
+        return [self.tid, [list(each) for each in self.firsts]]
+
+    @classmethod
+    def read(cls, raw: Sequence[Raw]) -> Trim:
+        tid, rows = raw
+        return cls(integer(tid, 1, ID_MAX), [(integer(q, 0, QUEUE_MAX), integer(first)) for q, first in rows])
+
+
 Op: TypeAlias = (
     TopicPut
     | TopicDel
@@ -411,6 +430,7 @@ Op: TypeAlias = (
     | AccountPut
     | AccountDel
     | Audited
+    | Trim
 )
 
 _READERS: dict[int, Callable[[Sequence[Raw]], Op]] = {
@@ -441,13 +461,17 @@ _READERS: dict[int, Callable[[Sequence[Raw]], Op]] = {
     AccountPut.code: AccountPut.read,
     AccountDel.code: AccountDel.read,
     Audited.code: Audited.read,
+    Trim.code: Trim.read,
 }
 
 ACCOUNTS_LEVEL = 2
 """The feature level of groups that have accounts: raised when the first one is made."""
+TRIM_LEVEL = 3
+"""Raised when a topic first gets a retention of its own, or is purged."""
 LEVEL_OF: Mapping[int, int] = {
     **dict.fromkeys(_READERS, 1),
     **dict.fromkeys((AccountPut.code, AccountDel.code, Audited.code), ACCOUNTS_LEVEL),
+    Trim.code: TRIM_LEVEL,
 }
 """The feature level from which a code may be written."""
 

@@ -7,7 +7,7 @@ this version does not know stops the replica group.
 
 Others learn of changes through plain lists of callables, called synchronously and in order of registration:
 `on_touched` (long polls), `on_applied` (waiters for an entry; the leader's view), `on_topics` (registration),
-`on_topic_removed` (the index drops the queues), `on_groups`, `on_members`, `on_settings`, `on_accounts`.
+`on_topic_removed` and `on_trimmed` (the queue index), `on_groups`, `on_members`, `on_settings`, `on_accounts`.
 """
 
 from __future__ import annotations
@@ -74,6 +74,8 @@ class GroupState:
         """Index of the entry and the position after it."""
         self.on_topics: list[Callable[[], None]] = []
         self.on_topic_removed: list[Callable[[int], None]] = []
+        self.on_trimmed: list[Callable[[int, int], None]] = []
+        """Queue key and its new first offset."""
         self.on_groups: list[Callable[[], None]] = []
         self.on_members: list[Callable[[int], None]] = []
         self.on_settings: list[Callable[[], None]] = []
@@ -198,6 +200,9 @@ class GroupState:
             if isinstance(op, ops.TopicDel):
                 self._told.extend(partial(tell, op.tid) for tell in self.on_topic_removed)
             self._once(self.on_topics)
+        elif isinstance(op, ops.Trim):
+            for queue, first in op.firsts:
+                self._told.extend(partial(tell, ops.key_of(op.tid, queue), first) for tell in self.on_trimmed)
         elif isinstance(op, _GROUP_OPS):
             self._once(self.on_groups)
         elif isinstance(op, ops.ConfigPut):

@@ -27,6 +27,7 @@ from broker.metadata.ops import (
     Reset,
     TopicDel,
     TopicPut,
+    Trim,
     key_of,
 )
 from broker.metadata.ops import Locks as LocksOp
@@ -119,6 +120,8 @@ class Tables:
                 self.accounts.apply(op, log_time)
             case Producers() | OwnRecords():
                 pass  # with the records of the entry
+            case Trim():
+                pass  # the queue index has the bounds (`GroupState.on_trimmed`)
 
 
 class Applied(Tables):

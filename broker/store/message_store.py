@@ -259,6 +259,7 @@ class MessageStore:
         self._pulls = Pulls(commit_log, self.queues)
         # Before anything is dispatched: a deleted topic's queues go with it. Machines without topics have no such list.
         getattr(machine, "on_topic_removed", []).append(self.queues.drop_topic)
+        getattr(machine, "on_trimmed", []).append(self.queues.trim)
         self.longest_read_ms = 0
         """The slowest read from disk for a consumer since the start."""
         self._snapshots: list[int] = []

@@ -253,7 +253,7 @@ class _Queue:
 
     def __init__(self, first: int) -> None:
         self.low = first
-        """Oldest offset still in the log."""
+        """Oldest offset that is kept."""
         self.base = first
         """Offset of the first unit in `words`."""
         self.sealed = first
@@ -391,6 +391,11 @@ class QueueIndex:
             if tuple(words[at : at + UNIT_WORDS]) == (position, size, tags_code):
                 return end
         raise StoreBroken(f"offset {offset} of queue {key:x} is taken: the record at position {position} is another")
+
+    def trim(self, key: int, first: int) -> None:
+        """Have a queue begin at `first`, unless it begins later."""
+        if (queue := self._queues.get(key)) is not None:
+            queue.low = max(queue.low, min(first, queue.end))
 
     def drop_topic(self, tid: int) -> None:
         """Forget all queues of a topic; what sealed files hold of them goes with the files."""

@@ -69,6 +69,7 @@ EVERY_OP = st.one_of(
     st.builds(TimerCancel, queues, offsets),
     st.builds(HalfChecked, st.lists(offsets, max_size=5)),
     st.builds(AccountPut, accounts),
+    st.builds(ops.Trim, ids, st.lists(st.tuples(queues, offsets), max_size=5)),
     st.builds(AccountDel, names),
     st.builds(Audited, names, names, names),
 )
@@ -92,7 +93,7 @@ def test_assembling_is_encoding(count: int) -> None:
 
 
 def test_every_code_has_a_level() -> None:
-    assert sorted(ops.LEVEL_OF) == [*range(1, 13), *range(14, 19), 24, 25, *range(32, 40)]
+    assert sorted(ops.LEVEL_OF) == [*range(1, 13), *range(14, 19), 24, 25, *range(32, 41)]
 
 
 @pytest.mark.parametrize("payload", [[2, 5, []], [1, 5, [[13, 1]]], [1, 5, [[63]]], [1, 5, [["x"]]], [1, 5, [[True]]]])

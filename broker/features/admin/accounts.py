@@ -10,7 +10,7 @@ gets none: the first one raises its feature level, when each member has said tha
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,27 +18,22 @@ import trio
 
 from broker.auth.accounts import Account, Policy, Secret, merged
 from broker.auth.plain_acl import policies_of, read_plain_files
-from broker.features.feature import Feature, ReplicaContext
+from broker.features.feature import Feature, Peers, ReplicaContext
 from broker.metadata.accounts import AccountDel, AccountPut, Audited
 from broker.metadata.ops import ACCOUNTS_LEVEL, Op
-from broker.metadata.ops import Feature as FeatureOp
 from broker.replication.base import Busy, NotLeader
 from broker.server.dispatcher import Route
 from broker.server.request import Refused, Request
-from trimq.errors import TrimqError
 from trimq.typed_text import decode
 from trimq.wire.body.account import AclInfo, AuditLine, PolicyEntry, PolicyInfo, SecretInfo, UserInfo
 from trimq.wire.body.base import encode_body
-from trimq.wire.body.group import Hello
 from trimq.wire.codes import RequestCode, ResponseCode, code_name
-from trimq.wire.command import Command
 from trimq.wire.signature import check_name, check_secret
 
 __all__ = ["AccountAdmin"]
 
 log = logging.getLogger(__name__)
 
-ASK_S = 2.0
 FIRST_AGAIN_S = 1.0
 IN_USE_S = 3_600.0
 """An older secret that was seen within this time is not taken away without being asked for."""
@@ -48,15 +43,13 @@ SETTINGS_MAX = 200
 _NAMED = ("topic", "groupName", "group", "consumerGroup", "srcGroup", "destGroup", "node", "action", "strategy")
 """Ext fields that say what an operator's request is about."""
 
-Ask = Callable[[str, Command], Awaitable[Command]]
-
 
 class AccountAdmin(Feature):
     """Administers the accounts of one replica group."""
 
-    def __init__(self, replica: ReplicaContext, ask: Ask) -> None:
+    def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
         super().__init__(replica)
-        self._ask = ask
+        self._peers = peers
 
     # --- users
 
@@ -255,10 +248,10 @@ class AccountAdmin(Feature):
 
     async def put(self, account: Account, request: Request | None, what: str) -> None:
         """Write the account and a line of the trail. Raises `Refused`, `NotLeader`, `Busy`."""
-        if self._intake.view.tables.settings.feature_level < ACCOUNTS_LEVEL:
+        if not self._intake.view.tables.accounts.by_name:
             if not account.admin or account.disabled:
                 raise _bad("the first account must be an admin: from then on everybody has to log in")
-            await self._raise_level()
+            await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
         self._keep_an_admin(account.name, account)
         await self._apply(AccountPut(account), request, what)
 
@@ -282,8 +275,7 @@ class AccountAdmin(Feature):
 
     async def _make(self, new: Sequence[tuple[Account, str]]) -> None:
         """All in one entry: a leader that goes leaves no half of a file behind."""
-        if self._intake.view.tables.settings.feature_level < ACCOUNTS_LEVEL:
-            await self._raise_level()
+        await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
         ops: list[Op] = []
         for account, why in new:
             what = f"created {account.name}{' as an admin' if account.admin else ''}, {why}"
@@ -307,28 +299,6 @@ class AccountAdmin(Feature):
             log.error("no account is taken over", extra={"file": path, "error": why})
             return {}
         return {account.name: (account, f"as {path} says") for account in found.accounts}
-
-    async def _raise_level(self) -> None:
-        members = self._replicator.replicas
-        for node, address in (*members.voters, *members.learners):
-            if node != self._replicator.node_id and not await self._knows_accounts(address):
-                raise Refused(
-                    ResponseCode.SYSTEM_ERROR,
-                    f"{node} ({address or 'of unknown address'}) is down or of a version without accounts:"
-                    " start it, or upgrade it, first",
-                )
-        await self._intake.apply([FeatureOp(ACCOUNTS_LEVEL)])
-
-    async def _knows_accounts(self, address: str) -> bool:
-        if not address:
-            return False
-        with trio.move_on_after(ASK_S):
-            try:
-                answer = await self._ask(address, Command(code=RequestCode.HELLO))
-                return answer.code == ResponseCode.SUCCESS and "accounts" in Hello.from_json(answer.body).features
-            except TrimqError as error:
-                log.info("no answer", extra={"address": address, "error": str(error)})
-        return False
 
     async def _delete(self, request: Request, name: str) -> bytes:
         account = self._existing(name)
