@@ -11,9 +11,6 @@ Defaults are RocketMQ's unless the field says otherwise. Our own keys are few: `
 `timerRollSeconds`, `peerAuthenticationRequired`.
 """
 
-# `_key` wraps `dataclasses.field`, and its defaults are immutable:
-# ruff: noqa: RUF009
-
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -22,29 +19,93 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any, Self
 
-from broker import config_values as own
 from broker.auth.plain_acl import plain_files
 from broker.config_known import NO_EFFECT, REFUSED
-from broker.config_values import DEFAULT_DELAY_LEVELS, Peer
 from broker.store.retention import RetentionConfig
 from trimq import typed_values as values
 from trimq.remoting.address_page import page_of
 from trimq.remoting.tls import ServerTls
 from trimq.typed_text import Settings, read_settings, real_path
-from trimq.typed_values import ConfigError, Parser, known_key, nearest
+from trimq.typed_values import ConfigError, Parser, Unclear, address, known_key, milliseconds, nearest, parts
 from trimq.wire.signature import Credentials, account
 
 __all__ = [
+    "DEFAULT_DELAY_LEVELS",
     "BrokerConfig",
     "BrokerRole",
     "ConfigError",
     "FlushDiskType",
     "Loaded",
+    "Parser",
     "Peer",
     "Strategy",
     "load_config",
     "parse_settings",
+    "peers_parser",
 ]
+
+DEFAULT_DELAY_LEVELS = "1s 5s 10s 30s 1m 2m 3m 4m 5m 6m 7m 8m 9m 10m 20m 30m 1h 2h"
+"""`messageDelayLevel` as RocketMQ ships it; level 1 is the first."""
+
+
+@dataclass(frozen=True, slots=True)
+class Peer:
+    """One entry of `dLegerPeers`: where a replica's Raft listener is."""
+
+    id: str
+    host: str
+    port: int
+
+    @property
+    def address(self) -> str:
+        return f"{self.host}:{self.port}"
+
+
+def permission_parser() -> Parser:
+    """A broker's permission: 2 write only, 4 read only, 6 both."""
+
+    def read(value: str) -> int:
+        number = int(value)
+        if number not in (2, 4, 6):
+            raise ValueError(value)
+        return number
+
+    return Parser(read, "2 (write only), 4 (read only) or 6 (both)")
+
+
+def peers_parser() -> Parser:
+    """`n0-host:40911;n1-host:40911`: the id ends at the first hyphen, so host names may contain hyphens."""
+
+    def read(value: str) -> tuple[Peer, ...]:
+        found: dict[str, Peer] = {}
+        for part in parts(value):
+            name, hyphen, where = part.partition("-")
+            if not hyphen or not name:
+                raise Unclear(f"{part!r} has no id before its first hyphen")
+            if name in found:
+                raise Unclear(f"id {name!r} occurs twice")
+            found[name] = Peer(name, *address(where))
+        return tuple(found.values())
+
+    return Parser(
+        read, "id-host:port;id-host:port;... with every id once, for example n0-10.0.0.1:40911;n1-10.0.0.2:40911"
+    )
+
+
+def delay_levels_parser() -> Parser:
+    """`1s 5s 1m ...` → milliseconds per level; index 0 is level 1."""
+
+    def read(value: str) -> tuple[int, ...]:
+        levels = tuple(map(milliseconds, parts(value)))
+        if not 1 <= len(levels) <= 64:
+            raise Unclear(f"{len(levels)} levels")
+        return levels
+
+    return Parser(read, "1 to 64 delays such as 1s 5s 1m 2h, separated by spaces")
+
+
+# `_key` wraps `dataclasses.field`, and its defaults are immutable:
+# ruff: noqa: RUF009
 
 
 class BrokerRole(StrEnum):
@@ -161,7 +222,7 @@ class BrokerConfig:
     trace_topic_name: str = _key(
         "msgTraceTopicName", values.text(r"[%|\w-]{1,127}", "a topic name"), "RMQ_SYS_TRACE_TOPIC"
     )
-    permission: int = _key("brokerPermission", own.permission(), 6)
+    permission: int = _key("brokerPermission", permission_parser(), 6)
     admin_allow: tuple[str, ...] = _key("adminAllowFrom", values.networks(), ())
     """Hosts and networks, besides this machine, that may change configuration or destroy data by request."""
     acl: bool = _key("aclEnable", values.boolean(), False)
@@ -194,8 +255,8 @@ class BrokerConfig:
     )
     delay_levels_ms: tuple[int, ...] = _key(
         "messageDelayLevel",
-        own.delay_levels(),
-        own.delay_levels().parse("messageDelayLevel", DEFAULT_DELAY_LEVELS),
+        delay_levels_parser(),
+        delay_levels_parser().parse("messageDelayLevel", DEFAULT_DELAY_LEVELS),
     )
     """Index 0 is level 1."""
     strict_subscription: bool = _key("strictSubscription", values.boolean(), False)
@@ -266,7 +327,7 @@ class BrokerConfig:
     # --- replication
     strategy: Strategy = _key("replicationStrategy", values.choice(Strategy), Strategy.AUTO)
     dleger: bool = _key("enableDLegerCommitLog", values.boolean(), False, "enableDLedgerCommitLog")
-    peers: tuple[Peer, ...] = _key("dLegerPeers", own.peers(), (), "dLedgerPeers")
+    peers: tuple[Peer, ...] = _key("dLegerPeers", peers_parser(), (), "dLedgerPeers")
     self_id: str = _key("dLegerSelfId", values.text(r"[\w.]*", "one of the ids in dLegerPeers"), "", "dLedgerSelfId")
     dleger_group: str = _key("dLegerGroup", values.text(r"[\w.%-]{0,127}", "the brokerName"), "", "dLedgerGroup")
     preferred_leader: str = _key(

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from broker.config import BrokerConfig, ConfigError, Strategy, TlsMode
-from broker.config_values import peers as peers_parser
+from broker.config import peers_parser as peers_parser
 from broker.env import Env
 from broker.features.admin.replication import TakeGroup
 from broker.log.requests import Refused

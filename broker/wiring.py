@@ -23,17 +23,14 @@ import trio
 from broker.auth.access import Access, look_ahead
 from broker.config import BrokerConfig, BrokerRole, FlushDiskType, Strategy
 from broker.features.admin.accounts import AccountAdmin
-from broker.features.admin.broker import BrokerAdmin, Parts, Upkeep, own_version
+from broker.features.admin.broker import BrokerAdmin, Inspection, Parts, Upkeep, own_version
 from broker.features.admin.clients import ClientAdmin
-from broker.features.admin.groups import GroupAdmin
-from broker.features.admin.inspection import Inspection
-from broker.features.admin.offsets import OffsetAdmin
+from broker.features.admin.groups import GroupAdmin, OffsetAdmin
 from broker.features.admin.progress import ProgressAdmin
 from broker.features.admin.replication import MasterSlaveAdmin, ReplicationAdmin, TakeGroup
 from broker.features.admin.routes import Administration
 from broker.features.admin.topics import TopicAdmin
 from broker.features.assignment import AssignmentProcessor
-from broker.features.atomic import AtomicProcessor
 from broker.features.clients import ClientProcessor, Housekeeping
 from broker.features.consumer_groups import INHERIT_S, Goodbyes, Leases, Members
 from broker.features.consumer_lag import ConsumerLag
@@ -51,7 +48,7 @@ from broker.features.pull import PullProcessor, Redirect
 from broker.features.query import QueryProcessor
 from broker.features.registration import Registration, create_system_topics
 from broker.features.request_reply import ReplyProcessor
-from broker.features.send import PlainSends, SendProcessor
+from broker.features.send import AtomicProcessor, PlainSends, SendProcessor
 from broker.features.send_back import SendBackProcessor
 from broker.features.statistics import Statistics
 from broker.features.timer import TimerProcessor, TimerService
@@ -66,9 +63,9 @@ from broker.log.terms import IntakeConfig
 from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
 from broker.replication.base import Busy, NotLeader, Replicator, RoleEvent
+from broker.replication.forwarding import Relay
 from broker.replication.master_slave.rules import HaConfig
 from broker.replication.pending_offsets import PendingCollector
-from broker.replication.relay import Relay
 from broker.replication.replicator import GroupConfig, RaftReplicator
 from broker.replication.replicator import Peer as RaftPeer
 from broker.server.client_calls import ClientCalls, ClientReach

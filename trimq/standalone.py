@@ -105,7 +105,7 @@ async def open_standalone(
 
 
 def _in_memory(_: str) -> AbstractAsyncContextManager[FileSystem]:
-    from trimq.testing.memory_disk import MemoryDisk
+    from broker.store.fs_memory import MemoryDisk
 
     @asynccontextmanager
     async def fresh() -> AsyncIterator[FileSystem]:

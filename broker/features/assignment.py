@@ -14,7 +14,7 @@ from broker.auth.accounts import GROUP
 from broker.features.consumer_groups import Members
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.registration import Registration
-from broker.metadata.pop_ops import RequestMode
+from broker.metadata.ops import RequestMode
 from broker.server.request import Refused, Request
 from trimq.message.allocation import Averagely, AveragelyByCircle, Strategy
 from trimq.message.names import RETRY_PREFIX, BadName, check_group

@@ -1,7 +1,7 @@
 """Long polling: requests that found nothing are held, and answered on news, at their deadline or on a change of role.
 
 A held request is an entry in a table until there is news for it, its deadline passes or its connection ends: no task,
-timer or event per request. `HoldTable` knows which pull waits for which queue (`broker.features.pop.waiting` has the
+timer or event per request. `HoldTable` knows which pull waits for which queue (`broker.features.pop.choosing` has the
 table for pops). `Holding` is common to both: it bounds the held requests, in all and per connection, and keeps their
 deadlines in a wheel of 100 ms slots, so that a sweep costs what is due and not what is held. When a table is full a
 request is answered at once, and the client asks again. The tables are pure: `now` is passed in.

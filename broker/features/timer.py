@@ -46,8 +46,7 @@ from broker.features.delay_routing import (
     slot_of,
 )
 from broker.features.feature import Feature, ReplicaContext
-from broker.log.answers import refusal_frame
-from broker.log.requests import Answer, PutMessage
+from broker.log.requests import Answer, PutMessage, refusal_frame
 from broker.metadata.ops import key_of, queue_of, tid_of
 from broker.metadata.timers import CANCELLED_MAX, QueueDone, TimerCancel, TimerDone
 from broker.metadata.topics import TopicInfo

@@ -12,7 +12,7 @@ from hashlib import sha1
 from typing import TYPE_CHECKING
 
 from broker.features.feature import ReplicaContext
-from broker.features.pop.waiting import PopWaits
+from broker.features.pop.choosing import PopWaits
 from broker.grpc.assignment import Assigning
 from broker.grpc.clients import Membership
 from broker.grpc.receiving import Receiving

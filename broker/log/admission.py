@@ -22,9 +22,8 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from broker.log.answers import plain_ok
 from broker.log.metadata_ops import check_ops, create_group, create_topic, topic_change
-from broker.log.requests import Answer, OutcomeUnknown, PutMessage, Refused
+from broker.log.requests import Answer, OutcomeUnknown, PutMessage, Refused, plain_ok
 from broker.log.sends import Sends
 from broker.log.terms import IntakeConfig, LogView, Terms, told
 from broker.metadata.groups import GroupInfo

@@ -17,9 +17,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from broker.histogram import COMMIT_S, COUNTS, Histogram
-from broker.log.answers import failure_frame, settle
 from broker.log.offset_commits import OffsetCounters
-from broker.log.requests import Answer
+from broker.log.requests import Answer, failure_frame, settle
 from broker.replication.base import OK, EntryFate, Outcome, Replies
 
 if TYPE_CHECKING:

@@ -17,8 +17,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-from broker.log.answers import failure_frame, plain_ok
-from broker.log.requests import Answer, Refused
+from broker.log.requests import Answer, Refused, failure_frame, plain_ok
 from broker.metadata.offsets import FENCE_MS
 from broker.metadata.ops import GroupDel, OffsetsPut, Op, Reset, TopicDel, encode_op, key_of, queue_of, tid_of
 from broker.replication.base import OK, Outcome, Replies, Settled

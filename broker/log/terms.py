@@ -17,13 +17,12 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
-from broker.log.answers import SendAnswers
 from broker.log.batch import BatchQueue, OpenBatch, TooLarge
 from broker.log.in_flight import InFlight, Inherited, IntakeStatistics
 from broker.log.leader_view import LeaderView, QueueEnds
 from broker.log.metadata_ops import CreationRules
 from broker.log.offset_commits import ROW_BYTES, ROWS_MAX, OffsetCommits, ProvisionalOffsets, tell_all
-from broker.log.requests import NO_HOST, Answer, Refused
+from broker.log.requests import NO_HOST, Answer, Refused, SendAnswers
 from broker.metadata.ops import queue_of, tid_of
 from broker.replication.base import NO_LEADER, Busy, EntryFate, NotLeader, Outcome, Replies, TooFewInSync
 from broker.replication.resends import TermTails, Unheard

@@ -21,8 +21,8 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol
 
 from broker.metadata.offsets import OffsetsView
+from broker.metadata.ops import OrderTake, PopDone, PopHide, PopOp, PopTake, RequestMode
 from broker.metadata.overlay import Stamp
-from broker.metadata.pop_ops import OrderTake, PopDone, PopHide, PopOp, PopTake, RequestMode
 
 __all__ = ["OrderedBatch", "PopOverlay", "PopQueue", "PopTable", "PopView", "Taken"]
 

@@ -21,9 +21,14 @@ from broker.metadata.ops import (
     MembersPut,
     OffsetsPut,
     Op,
+    OrderTake,
     OwnRecords,
+    PopDone,
+    PopHide,
+    PopTake,
     Producers,
     Progress,
+    RequestMode,
     Reset,
     TopicDel,
     TopicPut,
@@ -33,7 +38,6 @@ from broker.metadata.ops import (
 from broker.metadata.ops import Locks as LocksOp
 from broker.metadata.overlay import OverlayDict, Stamp
 from broker.metadata.pop import PopOverlay, PopTable, PopView
-from broker.metadata.pop_ops import OrderTake, PopDone, PopHide, PopTake, RequestMode
 from broker.metadata.settings import ProgressTable, Settings
 from broker.metadata.timers import TimerCancel, TimerDone, Timers
 from broker.metadata.topics import Topics

@@ -23,7 +23,7 @@ from broker.replication.config import ACK_DEADLINE_S, BEHIND_ENTRIES, UNCOMMITTE
 from broker.replication.leadership import Moved
 from broker.replication.master_slave.master import put_status
 from broker.replication.master_slave.rules import GroupRules, HaConfig
-from broker.replication.store_watch import ReplicatedStore
+from broker.replication.storage import ReplicatedStore
 from raft.core import RaftCore
 
 if TYPE_CHECKING:

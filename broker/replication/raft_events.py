@@ -22,7 +22,7 @@ import trio
 from broker.replication.acks import Settling
 from broker.replication.base import NO_LEADER, LeaderHint
 from broker.replication.config import SWEEP_S, GroupConfig
-from broker.replication.leadership import Leading, Moved, end_of
+from broker.replication.leadership import Leading, Moved, Proof, Standing, end_of
 from broker.replication.master_slave.master import Master
 from broker.replication.master_slave.promotion import moved
 from broker.replication.master_slave.rules import RAFT, GroupRules, detail_of
@@ -30,8 +30,7 @@ from broker.replication.master_slave.suspect_log import Rewinding, Trust, advice
 from broker.replication.member_changes import HandOver
 from broker.replication.membership import by_id
 from broker.replication.repair import Mending
-from broker.replication.role import Proof, Standing
-from broker.replication.store_watch import ReplicatedStore, StoreWatch
+from broker.replication.storage import ReplicatedStore, StoreWatch
 from broker.store.entry import EntryId as StoredId
 from raft.core import RaftCore
 from raft.core.messages import InstallNeeded, RoleChange

@@ -19,8 +19,7 @@ from typing import Any, Final
 import trio
 
 from broker.replication.base import ReopenPlanned
-from broker.replication.storage import MEMBERS_PATH, RaftStorage
-from broker.replication.store_watch import ReplicatedStore
+from broker.replication.storage import MEMBERS_PATH, RaftStorage, ReplicatedStore
 from broker.store.entry import EntryId as StoredId
 from broker.store.errors import StoreError
 from broker.store.fs import FileSystem, read_whole

@@ -5,10 +5,10 @@ is in objects of their own, one per replica. `RaftReplicator` says what others s
 the group:
 
 - `raft_events` is the group's host: what is done in the turns of the group's loop, and read barriers.
-- `role` tells who leads; `leadership` is a term from elected to ready; `acks` tells the fate of entries.
+- `leadership` is a term from elected to ready, and tells who leads; `acks` tells the fate of entries.
 - `member_changes` and `master_slave.promotion` make the membership entries that an operator asked for; the first also
   hands leadership over.
-- `store_watch`, `repair` and `master_slave.suspect_log` care for the store. Damage in the log stops the core (no votes,
+- `storage`, `repair` and `master_slave.suspect_log` care for the store. Damage in the log stops the core (no votes,
   no acknowledgements), not the replica: the missing entries are fetched from peers, then a new core starts.
 
 `open_group` opens a replica in this order: the log first, since it says whether the store may take part at all; then
@@ -43,6 +43,7 @@ from broker.replication.base import (
 )
 from broker.replication.config import GroupConfig, Peer
 from broker.replication.forwarding import Forwarder
+from broker.replication.leadership import group_replicas, replica_status
 from broker.replication.master_slave.promotion import Promotion, StrategyMoves, promote
 from broker.replication.master_slave.rules import RAFT, SYNC, GroupRules, detail_of
 from broker.replication.master_slave.suspect_log import Trust, trust_log
@@ -50,9 +51,7 @@ from broker.replication.member_changes import MemberChanges
 from broker.replication.membership import FORMING_TERM, GroupDetail
 from broker.replication.raft_events import GroupTurns
 from broker.replication.repair import Mending
-from broker.replication.role import group_replicas, replica_status
-from broker.replication.storage import open_raft_storage
-from broker.replication.store_watch import ReplicatedStore
+from broker.replication.storage import ReplicatedStore, open_raft_storage
 from broker.store.errors import StoreRefused
 from broker.store.fs import FileSystem
 from raft.core import RaftCore

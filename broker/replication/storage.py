@@ -3,21 +3,30 @@
 Two things are added to the log: the entries that the core makes itself, and a note of where membership entries stand
 (`members`), so that a start-up does not have to search the log for them. The note is written *before* the entry; one
 whose entry never came, or was cut off again, is told by its CRC and ignored. A lost note costs a scan of the log.
+
+`StoreWatch` syncs the store where no writer does, and ends the group when disk or dispatch fail for good.
+A failed disk is final for the open log, dispatch that ended is final for the open store; only opening it anew, with
+verification, helps. Damage in the log is neither: that is repaired (`repair`).
+
+`ReplicatedStore` is what a replicator needs of its store (`broker.store.message_store.MessageStore` is one).
 """
 
 from __future__ import annotations
 
 import errno
 import logging
+import math
 import struct
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import cast
+from typing import TYPE_CHECKING, Protocol, cast
 
 import cbor2
 import trio
 
+from broker.replication.base import GroupFailed
+from broker.replication.config import FLUSH_INTERVAL_S, IMPAIRED_S
 from broker.replication.membership import (
     FORMING_TERM,
     GroupDetail,
@@ -32,14 +41,29 @@ from broker.store.entry import Entry, EntryId, EntryKind, parse_entries
 from broker.store.errors import EntryDamaged, LogMismatch, LogUnusable
 from broker.store.fs import FileSystem, read_whole, write_whole
 from raft.codec import CodecError
+from raft.core.types import (
+    NOBODY,
+    EntryIdLike,
+    EntryLike,
+    HardState,
+    Health,
+    Member,
+    Membership,
+    Recovered,
+    StorageFault,
+)
 from raft.core.types import EntryId as CoreEntryId
-from raft.core.types import EntryIdLike, EntryLike, HardState, Health, Member, Membership, Recovered
+from raft.group import RaftGroup
 from raft.hard_state import StoredState
 from raft.storage import DamagedRange, StorageDamaged
 
-__all__ = ["MEMBERS_PATH", "GroupEntryMaker", "RaftStorage", "open_raft_storage"]
+if TYPE_CHECKING:
+    from trimq.env import Clock
+
+__all__ = ["MEMBERS_PATH", "GroupEntryMaker", "RaftStorage", "ReplicatedStore", "StoreWatch", "open_raft_storage"]
 
 log = logging.getLogger(__name__)
+
 
 MEMBERS_PATH = "members"
 NOTES_MAX = 4
@@ -397,3 +421,98 @@ async def open_raft_storage(
     storage = RaftStorage(commit_log, fs, own, detail, wall_ms, committed, sync=sync, took=took)
     await storage.load_notes()
     return storage
+
+
+IMPAIRED_LED_S = 1.0
+"""Seconds in place of `IMPAIRED_S` while another one leads: clients read there, and until this one is back the group is
+a replica short."""
+
+
+class ReplicatedStore(Protocol):
+    """A log, and a dispatcher that follows it as far as it is allowed to."""
+
+    @property
+    def log(self) -> CommitLog: ...
+
+    @property
+    def clock(self) -> Clock: ...
+
+    @property
+    def dispatched(self) -> int:
+        """Index of the newest entry whose effects can be read."""
+        ...
+
+    @property
+    def dispatched_end(self) -> int:
+        """Position at which that entry ends."""
+        ...
+
+    def allow(self, index: int) -> None:
+        """Entries up to `index` are committed: dispatch them as far as they are durable here."""
+        ...
+
+    async def wait_dispatched(self, index: int) -> None:
+        """Return when `dispatched` has reached `index`."""
+        ...
+
+    @property
+    def failure(self) -> Exception | None:
+        """What ended dispatch for good, None while it runs."""
+        ...
+
+    # What an installation reads (`broker.store.install.ExportSource`).
+
+    pins: list[int]
+
+    @property
+    def fs(self) -> FileSystem: ...
+
+    async def snapshot(self) -> None: ...
+
+
+class StoreWatch:
+    """One per replica."""
+
+    def __init__(self, group: str, store: ReplicatedStore, wants_sync: Callable[[], bool]) -> None:
+        self._name = group
+        self._store = store
+        self._log = store.log
+        self._wants_sync = wants_sync
+        self._failed_since = math.inf
+
+    async def flush(self) -> None:
+        """Where entries count as soon as they are written: sync them now and then."""
+        while True:
+            await trio.sleep(FLUSH_INTERVAL_S)
+            if self._log.formed and self._log.fault is None and not self._wants_sync():
+                try:
+                    await self._log.sync()
+                except (OSError, LogUnusable) as error:
+                    log.error(
+                        "the log cannot be synced", extra={"group": self._name, "error": str(error)}
+                    )  # the log is impaired by it: the writer's next write says so
+
+    def look(self, group: RaftGroup, now: float) -> None:
+        """In a sweep. Raises GroupFailed, or what ended dispatch: the store has to be opened anew."""
+        self._look_at_disk(group, now)
+        failure = self._store.failure  # of dispatch; mended before it is opened anew, if it met damage
+        if failure is not None and self._log.fault is None:
+            raise failure
+
+    def _look_at_disk(self, group: RaftGroup, now: float) -> None:
+        """A disk that failed is final for the open log; for a while this replica still serves what is committed.
+
+        The writer may not be the one that met it: files are made ahead in the background, and a core that starts on a
+        log which has failed already never writes.
+        """
+        fault, reason = group.fault
+        log_fault = self._log.fault
+        if fault is not StorageFault.FAILED:
+            if log_fault is None or log_fault.damage is not None:
+                return
+            reason = log_fault.detail
+        self._failed_since = min(self._failed_since, now)
+        core = group.core
+        led = core is not None and core.leader not in (NOBODY, core.id)
+        if now - self._failed_since > (IMPAIRED_LED_S if led else IMPAIRED_S):
+            raise GroupFailed(f"disk error: {reason}")

@@ -10,8 +10,8 @@ counterpart is Broker2Client.
 **Through another replica** (`ClientReach`). Clients are known by their heartbeats, to the replica that they are
 connected to. A consumer heartbeats to all replicas, a producer of Java's only to the leader that it knew last; so a
 reply (324) may reach a leader that has never heard of the client that waits for it, while another replica holds its
-connection. A client that is not connected here is looked for at the other members (`broker.replication.relay`): each
-asks the client on its own connection and sends the answer back.
+connection. A client that is not connected here is looked for at the other members (`broker.replication.forwarding`):
+each asks the client on its own connection and sends the answer back.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import trio
 from msgspec.structs import replace
 
 from broker.metadata.clients import ClientTable, Link
-from broker.replication.relay import ANSWERED, SILENT, UNKNOWN, Asked, Relay, Told
+from broker.replication.forwarding import ANSWERED, SILENT, UNKNOWN, Asked, Relay, Told
 from trimq.errors import ProtocolError
 from trimq.wire.command import FLAG_ONEWAY, Command, decode, encode
 

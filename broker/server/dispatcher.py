@@ -29,8 +29,7 @@ import trio
 from broker.auth.access import Access
 from broker.auth.rights import ADMIN, Right
 from broker.features.offsets import Leaderless
-from broker.log.answers import leader_ext
-from broker.log.requests import OutcomeUnknown
+from broker.log.requests import OutcomeUnknown, leader_ext
 from broker.replication.base import Busy, EntryFate, NotLeader, Outcome, Replicator, ReplyTo, Role, TooFewInSync
 from broker.replication.forwarding import Forwarder
 from broker.server.metrics import Counters

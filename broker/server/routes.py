@@ -31,7 +31,6 @@ from broker.auth.rights import (
 )
 from broker.features.admin.routes import Administration, admin_routes
 from broker.features.assignment import AssignmentProcessor
-from broker.features.atomic import AtomicProcessor
 from broker.features.clients import ClientProcessor
 from broker.features.consumers import ConsumerProcessor
 from broker.features.offsets import OffsetCommits
@@ -39,7 +38,7 @@ from broker.features.pop.requests import AckProcessor, PopProcessor, PopQuestion
 from broker.features.pull import PullProcessor
 from broker.features.query import QueryProcessor
 from broker.features.request_reply import ReplyProcessor
-from broker.features.send import PlainSends, SendProcessor
+from broker.features.send import AtomicProcessor, PlainSends, SendProcessor
 from broker.features.send_back import SendBackProcessor
 from broker.features.timer import TimerProcessor
 from broker.features.transactions import TransactionProcessor

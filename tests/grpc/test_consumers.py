@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 import trio
 
-from broker.features.pop.waiting import PopWait
+from broker.features.pop.choosing import PopWait
 from broker.grpc import renewal
 from tests.broker.support import open_local
 from tests.grpc.clients import Consumer, consumer_of

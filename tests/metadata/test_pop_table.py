@@ -8,10 +8,20 @@ import cbor2
 import pytest
 
 from broker.metadata.offsets import Offsets
-from broker.metadata.ops import decode_payload, encode_op, encode_payload, key_of
+from broker.metadata.ops import (
+    OrderTake,
+    PopDone,
+    PopHide,
+    PopOp,
+    PopTake,
+    RequestMode,
+    decode_payload,
+    encode_op,
+    encode_payload,
+    key_of,
+)
 from broker.metadata.overlay import Stamp
 from broker.metadata.pop import PopOverlay, PopTable
-from broker.metadata.pop_ops import OrderTake, PopDone, PopHide, PopOp, PopTake, RequestMode
 from broker.metadata.tables import Applied, Overlaid
 
 GID, TID = 1, 7

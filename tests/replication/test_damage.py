@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from broker.replication.base import EntryFate, Health, Role, TransferFailed
 from broker.replication.master_slave.suspect_log import TrustRefused
-from broker.replication.store_watch import IMPAIRED_LED_S
+from broker.replication.storage import IMPAIRED_LED_S
 from raft.core.types import EntryLike
 from raft.core.types import Health as CoreHealth
 from tests.replication.raft_cluster import Cluster, Machine, Replica, cluster

@@ -24,10 +24,10 @@ import trimq.client.in_flight
 import trimq.client.queue_reader
 from broker.features.offsets import FirstOffset
 from broker.features.pop.choosing import PopChoosing
-from broker.log.answers import plain_ok
 from broker.log.in_flight import InFlight
 from broker.log.leader_view import LeaderView
 from broker.log.offset_commits import OffsetCommits
+from broker.log.requests import plain_ok
 from broker.log.terms import Terms
 from broker.metadata import producers
 from broker.metadata.offsets import Offsets

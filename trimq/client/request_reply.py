@@ -21,9 +21,8 @@ from dataclasses import dataclass, field
 
 import anyio
 
-from trimq.client.connection import Instance
+from trimq.client.connection import Instance, Links
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, prepare
-from trimq.client.links import Links
 from trimq.client.model import Message, Receipt, Received
 from trimq.client.timing import Backoff, bounded_deadline, deadline_for
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoReply, ProtocolError, TrimqError

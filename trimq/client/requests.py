@@ -16,9 +16,8 @@ from typing import NamedTuple
 
 import anyio
 
-from trimq.client.connection import Instance, refusal
+from trimq.client.connection import Instance, Link, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES
-from trimq.client.links import Link
 from trimq.client.model import Filter, Position, Queue, Sql, Start, Timed, from_ms, to_ms
 from trimq.client.routes import DEFAULT_TOPIC, PERM_READ, PERM_WRITE, Route
 from trimq.client.timing import deadline_for

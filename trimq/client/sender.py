@@ -32,9 +32,8 @@ from functools import partial
 import anyio
 
 from trimq.client.batcher import Lane, Request, Slot, Stored
-from trimq.client.connection import ATTEMPT_S, HOPS_MAX, Instance, refusal
+from trimq.client.connection import ATTEMPT_S, HOPS_MAX, Instance, Link, refusal
 from trimq.client.encoding import atomic_body, atomic_fields, batch_body, is_timed, send_fields
-from trimq.client.links import Link
 from trimq.client.model import Queue, SendStatus, from_ms
 from trimq.client.timing import Backoff, EventLoop
 from trimq.errors import BadRequest, Disconnected, SendUnknown, TrimqError

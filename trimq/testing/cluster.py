@@ -149,7 +149,7 @@ class _Node:
     """One broker: its disk and its gate outlive its processes."""
 
     def __init__(self, name: str, peer_ports: dict[str, int], config: BrokerConfig) -> None:
-        from trimq.testing.memory_disk import MemoryDisk
+        from broker.store.fs_memory import MemoryDisk
 
         self.name = name
         self.gate = _Gate(name, peer_ports)

@@ -15,11 +15,9 @@ from dataclasses import dataclass
 from broker.auth.access import Access
 from broker.auth.rights import LOGIN, LOOK, SEE_TOPIC, see_group
 from broker.features.admin.accounts import AccountAdmin
-from broker.features.admin.broker import BrokerAdmin, Upkeep
+from broker.features.admin.broker import BrokerAdmin, Inspection, Upkeep
 from broker.features.admin.clients import ClientAdmin
-from broker.features.admin.groups import GroupAdmin
-from broker.features.admin.inspection import Inspection
-from broker.features.admin.offsets import OffsetAdmin
+from broker.features.admin.groups import GroupAdmin, OffsetAdmin
 from broker.features.admin.progress import ProgressAdmin
 from broker.features.admin.replication import MasterSlaveAdmin, ReplicationAdmin
 from broker.features.admin.topics import TopicAdmin

@@ -7,7 +7,7 @@ Pop (200050), acknowledge (200051, 200151), change invisibility (200053). The qu
 them invisible for a while. In one step, with nothing awaited, the leader's view chooses the messages (`choosing.py`)
 and what was taken goes into the log (op 32, ordered: 35); the answer leaves when that is committed. So no two consumers
 get the same message while the first one holds it, and a handle is worth the same under the next leader
-(docs/decisions/0004). A pop that finds nothing is held (`waiting.py`) until there is news.
+(docs/decisions/0004). A pop that finds nothing is held (`choosing.py`) until there is news.
 
 A message that comes again lies in the consumer group's retry topic, but is given under the topic that it was sent to:
 its record is written anew, with a handle that says where it lies.
@@ -36,20 +36,20 @@ from broker.features.pop.choosing import (
     Gathered,
     Part,
     PopChoosing,
+    PopWait,
+    PopWaits,
+    PopWaking,
     check_amount,
     check_wait,
     topic_of,
     wanted_of,
 )
 from broker.features.pop.revive import PopRevive
-from broker.features.pop.waiting import PopWait, PopWaits, PopWaking
 from broker.features.pull import check_type, parse_failed
 from broker.filter.selection import ALL, FilterCache, FilterError, Selection
-from broker.log.answers import leader_ext
-from broker.log.requests import Answer
-from broker.metadata.ops import Op, key_of, queue_of, tid_of
+from broker.log.requests import Answer, leader_ext
+from broker.metadata.ops import Op, OrderTake, PopDone, PopHide, PopTake, key_of, queue_of, tid_of
 from broker.metadata.pop import OrderedBatch, Taken
-from broker.metadata.pop_ops import OrderTake, PopDone, PopHide, PopTake
 from broker.metadata.topics import TopicInfo
 from broker.replication.base import Busy, NotLeader, RoleEvent
 from broker.replication.forwarding import ForwardReply

@@ -27,8 +27,7 @@ from broker.features.delay import copy_of
 from broker.features.feature import Feature, ReplicaContext
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.groups import settings_of
-from broker.metadata.ops import Op, TopicPut, queue_of, tid_of
-from broker.metadata.pop_ops import PopDone
+from broker.metadata.ops import Op, PopDone, TopicPut, queue_of, tid_of
 from broker.replication.base import Busy, NotLeader
 from broker.store.errors import StoreError
 from trimq.message import names, properties
