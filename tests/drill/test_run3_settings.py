@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from trimq.testing.local_cluster import ClusterError, LocalCluster
+from trimq.testing.local_cluster import ClusterError, LocalCluster, free_layout
 from trimq.testing.run3 import run3
 
 
@@ -36,3 +36,9 @@ def test_a_setting_without_key_or_value_starts_nothing(setting: str, tmp_path: P
     result = CliRunner().invoke(run3, ["up", "--dir", str(tmp_path / "c"), "--set", setting], obj=None)
     assert isinstance(result.exception, ClusterError | SystemExit)
     assert not (tmp_path / "c").exists()
+
+
+def test_clusters_that_are_not_started_yet_never_get_the_same_ports():
+    for _ in range(200):
+        ports = [port for groups in (1, 3, 1, 3) for port in free_layout(nodes=3, groups=groups).all_ports()]
+        assert len(set(ports)) == len(ports)

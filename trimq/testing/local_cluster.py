@@ -25,6 +25,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -45,7 +46,9 @@ _FALLBACK_EPHEMERAL_START = 32768
 _TOKEN = "TRIMQ_CLUSTER_TOKEN"  # noqa: S105 - the name of a variable, not a secret
 
 _CLAIMS_KEPT = 4
-_claims: list[int] = []
+_CLAIM_PORTS = 200
+"""One lock stands for so many ports."""
+_claims: list[list[int]] = []
 _children: dict[int, tuple[subprocess.Popen[bytes], str]] = {}
 """Our own, by pid, each with its token."""
 
@@ -117,25 +120,28 @@ def free_layout(*, nodes: int, groups: int, start: int = 12_000) -> Layout:
     cluster that is made at the same moment, by this process or another one: the block is claimed.
     """
     limit = _ephemeral_start() - BLOCK_PORTS
-    blocks = list(range(start, limit, BLOCK_PORTS))
+    blocks = list(range(start, limit, _CLAIM_PORTS))
     random.Random().shuffle(blocks)
     for base in [*blocks, *range(2_000, start, BLOCK_PORTS)]:
         layout = Layout(base_port=base, nodes=nodes, groups=groups)
-        if taken_port(layout) is None and _claim(base):
+        if taken_port(layout) is None and _claim(range(base, max(layout.all_ports()) + 1, _CLAIM_PORTS)):
             return layout
     raise OSError(errno.EADDRINUSE, f"no free block of {BLOCK_PORTS} ports below {limit}")
 
 
-def _claim(base: int) -> bool:
-    """Hold the UDP port of that number, as a lock that ends with this process or with its next few claims."""
-    with socket.socket(type=socket.SOCK_DGRAM) as lock:
+def _claim(ports: range) -> bool:
+    """Hold the UDP ports of these numbers, as a lock that ends with this process or with its next few claims."""
+    with ExitStack() as opened:
+        locks = [opened.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in ports]
         try:
-            lock.bind(("127.0.0.1", base))
+            for lock, port in zip(locks, ports, strict=True):
+                lock.bind(("127.0.0.1", port))
         except OSError:
             return False
-        _claims.append(lock.detach())
+        _claims.append([lock.detach() for lock in locks])
     if len(_claims) > _CLAIMS_KEPT:
-        os.close(_claims.pop(0))
+        for descriptor in _claims.pop(0):
+            os.close(descriptor)
     return True
 
 
