@@ -209,6 +209,7 @@ class BrokerConfig:
     disk_used_ratio: int = _key("diskMaxUsedSpaceRatio", values.integer(10, 95, unit="percent"), 75)
     disk_clean_ratio: int = _key("diskSpaceCleanForciblyRatio", values.integer(30, 99, unit="percent"), 85)
     clean_forcibly: bool = _key("cleanFileForciblyEnable", values.boolean(), True)
+    disk_reserve: int = _key("diskReserveBytes", values.integer(0, 1 << 40, unit="bytes"), 256 * _MIB)
 
     # --- topics and consumer groups
     default_topic_queues: int = _key("defaultTopicQueueNums", values.integer(1, 65_536), 8)
@@ -393,6 +394,7 @@ class BrokerConfig:
             delete_hours=frozenset(range(24) if self.reserved_s else self.delete_when),
             disk_share_max=self.disk_used_ratio / 100,
             disk_share_force=self.disk_clean_ratio / 100 if self.clean_forcibly else 1.0,
+            reserve_bytes=self.disk_reserve,
         )
 
     @property

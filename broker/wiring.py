@@ -48,6 +48,7 @@ from broker.features.pull import PullProcessor, Redirect
 from broker.features.query import QueryProcessor
 from broker.features.registration import Registration, create_system_topics
 from broker.features.request_reply import ReplyProcessor
+from broker.features.retention import DiskReserve, TopicRetention
 from broker.features.send import AtomicProcessor, PlainSends, SendProcessor
 from broker.features.send_back import SendBackProcessor
 from broker.features.statistics import Statistics
@@ -296,6 +297,7 @@ class Wiring:
         )
         timers = TimerProcessor(replica, timer)
         accounts = AccountAdmin(replica, peers)
+        retention = TopicRetention(replica, peers)
 
         def wake(moved: Mapping[int, int]) -> None:
             """A reset moved consumer groups in these queues: check the requests that wait there."""
@@ -326,7 +328,7 @@ class Wiring:
             query=QueryProcessor(replica),
             replies=ReplyProcessor(replica, reach, lambda: self.address),
             admin=self._administration(
-                replica, parts, reach, members, wake, statistics, registration, commits, accounts
+                replica, parts, reach, members, wake, statistics, registration, commits, accounts, retention
             ),
             admin_allow=config.admin_allow,
         )
@@ -360,6 +362,7 @@ class Wiring:
                 timer.run_term,
                 checks.run_term,
                 revive.run_term,
+                retention.run_term,
                 members.run_term,
                 members.expire_inherited,
                 partial(log_in_sync, state, intake, replicator),
@@ -385,6 +388,7 @@ class Wiring:
             registration.run,
             housekeeping.run,
             statistics.run,
+            DiskReserve(replica, peers).run,
             lag.run,
         ]
         renewal = Renewal()
@@ -406,10 +410,12 @@ class Wiring:
         registration: Registration,
         commits: OffsetCommits,
         accounts: AccountAdmin,
+        retention: TopicRetention,
     ) -> Administration:
         resets = OffsetResets(replica, reach, members.consumer_ids, wake)
         return Administration(
-            topics=TopicAdmin(replica, registration),
+            topics=TopicAdmin(replica, registration, retention),
+            retention=retention,
             groups=GroupAdmin(replica, members),
             progress=ProgressAdmin(replica, commits, statistics),
             offsets=OffsetAdmin(replica, reach, resets),

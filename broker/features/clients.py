@@ -200,7 +200,10 @@ class ClientProcessor(Feature):
         ours = Hello.ours(
             cluster=self._config.cluster_name, group=self._config.broker_name, node_id=self._replicator.node_id
         )
-        return request.success({"features": ",".join((*_HELLO_WORDS, *FEATURES))}, body=ours.to_json())
+        ext = {"features": ",".join((*_HELLO_WORDS, *FEATURES))}
+        if self._store.on_reserve:
+            ext["onReserve"] = "true"
+        return request.success(ext, body=ours.to_json())
 
     def closed(self, link: Link) -> None:
         """A connection ended: its client is gone."""

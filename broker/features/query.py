@@ -12,6 +12,7 @@ import trio
 
 from broker.auth.accounts import SUB
 from broker.features.feature import Feature, ReplicaContext
+from broker.metadata.ops import key_of
 from broker.replication.base import NotLeader
 from broker.server.request import Refused, Request
 from broker.store.errors import StoreError
@@ -106,6 +107,11 @@ class QueryProcessor(Feature):
             record = unpack_record(raw)
         except (RecordError, StoreError, OSError):
             return None
+        info = self._state.topics.get(record.topic)
+        if info is not None and record.queue_offset < self._store.queues.first_offset(
+            key_of(info.tid, record.queue_id)
+        ):
+            return None  # trimmed from its topic
         host = self._leader_host()
         return (raw if host is None else with_store_host(raw, host)), record
 

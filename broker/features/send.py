@@ -22,6 +22,7 @@ from functools import lru_cache
 
 import trio
 
+from broker.config import BrokerConfig
 from broker.features.delay_routing import TIMER_KEYS, Placing
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.transactions import HALF_TOPIC, halve
@@ -76,11 +77,9 @@ class SendProcessor(Feature):
 
     def _admit(self, request: Typed[SendHeader], reply: ReplyTo) -> None:
         header = request.header
-        if not self._config.permission & 2:
-            raise Refused(
-                ResponseCode.NO_PERMISSION, f"the broker {self._config.broker_name} is read only (brokerPermission)"
-            )
         topic = header.topic
+        if not self._config.permission & 2 or (self._store.closed_to_producers and not names.is_derived(topic)):
+            raise _not_writable(self._config)
         name = topic.encode()
         info = self._intake.view.topic(name)
         if info is None:
@@ -231,6 +230,16 @@ class SendProcessor(Feature):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"bad topic name: {error}") from None
 
 
+def _not_writable(config: BrokerConfig) -> Refused:
+    """Why a broker takes no sends: it is read only, else its disk is down to the reserve."""
+    if not config.permission & 2:
+        return Refused(ResponseCode.NO_PERMISSION, f"the broker {config.broker_name} is read only (brokerPermission)")
+    return Refused(
+        ResponseCode.SERVICE_NOT_AVAILABLE,
+        f"the disk of {config.broker_name} is nearly full (diskReserveBytes): sends go on when there is room again",
+    )
+
+
 @lru_cache(maxsize=16_384)
 def born_host(peer: str) -> bytes:
     """A client's address as records carry it. Cached: a connection keeps its address."""
@@ -288,7 +297,7 @@ class PlainSends(Feature):
     def _take(self, reply: ReplyTo, frames: Sequence[bytes], first: int) -> int:
         """Admit sends from frame number `first` on; returns how many, perhaps none. Never refuses."""
         assert make_run is not None
-        if not self._config.permission & 2:
+        if not self._config.permission & 2 or self._store.closed_to_producers:
             return 0
         run = make_run(frames, first, self._most, self._config.max_message_bytes, self._intake.terms.config.stamp)
         for number, topic in enumerate(run.topics):
@@ -327,6 +336,9 @@ class AtomicProcessor(Feature):
 
     def send(self, request: Typed[AtomicHeader], reply: ReplyTo) -> bytes | None:
         """Code 9021. The intake answers. Raises `Refused` before anything is placed."""
+        if not self._config.permission & 2 or self._store.closed_to_producers:
+            self._counters.put_refused += 1
+            raise _not_writable(self._config)
         header = request.header
         try:
             messages = [self._message(each, header, born_host(reply.peer)) for each in decode_atomic(request.body)]

@@ -7,6 +7,7 @@ dead-letter topics by themselves.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -18,6 +19,8 @@ from broker.metadata.tables import Overlaid
 from trimq.wire.codes import ResponseCode
 
 __all__ = ["TEMPLATE_TOPIC", "CreationRules", "check_ops", "create_group", "create_topic", "topic_change"]
+
+log = logging.getLogger(__name__)
 
 TEMPLATE_TOPIC: Final = b"TBW102"
 _RETRY: Final = "%RETRY%"
@@ -69,6 +72,7 @@ def create_topic(
     most, perm = (rules.default_queues, _READ_WRITE | _INHERIT) if template is None else (
         template.write_queues, template.perm,
     )  # fmt: skip
+    log.info("a send creates its topic (autoCreateTopicEnable=false forbids that)", extra={"topic": text})
     return _new(tables, text, max(1, min(default_queues, most)), perm & ~_INHERIT, UNIT if unit else 0)
 
 

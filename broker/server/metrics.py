@@ -52,6 +52,7 @@ class Counters:
     same_ids: int = 0
     forwarded_in: int = 0
     replies: int = 0
+    trimmed_messages: int = 0
 
     def snapshot(self) -> Counters:
         return replace(self)
@@ -138,6 +139,7 @@ _TOLD: Final = {
     "duplicates": "Messages sent again and not stored again.",
     "same_ids": "Messages stored although one with their unique id was stored shortly before.",
     "forwarded_in": "Requests served for other replicas, whose clients had asked there.",
+    "trimmed_messages": "Messages deleted by the limits of their topic, or purged.",
     "replies": "Replies to requests that were taken, whether they reached their client or not.",
 }
 

@@ -8,12 +8,14 @@ dispatcher turns them into answers, so no processor formats errors by hand.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import logging
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from broker.log.requests import Answer, Refused
 from broker.replication.base import ReplyTo
+from trimq.remoting.listening import host_of, is_local
 from trimq.wire.codes import ResponseCode, SerializeType
 from trimq.wire.command import Command, encode_response
 from trimq.wire.requests import Request as Typed
@@ -21,7 +23,9 @@ from trimq.wire.requests import Request as Typed
 if TYPE_CHECKING:
     from trimq.wire.headers.base import Header
 
-__all__ = ["NO_EXT", "Client", "Refused", "Request", "Typed", "client_of", "later", "success"]
+__all__ = ["NO_EXT", "Client", "Refused", "Request", "Typed", "client_of", "later", "require_local", "success"]
+
+log = logging.getLogger(__name__)
 
 NO_EXT: Mapping[str, str] = {}
 
@@ -86,3 +90,15 @@ def later(typed: Typed[Header], reply: ReplyTo, ok_frame: bytes | None = None, *
 def success(typed: Typed[Header]) -> bytes:
     """The plain "done" to a hot request."""
     return encode_response(typed.opaque, typed.serialize, ResponseCode.SUCCESS, NO_EXT)
+
+
+def require_local(request: Request, what: str, allowed: Sequence[str]) -> None:
+    """Raise `Refused` unless the request comes from this machine, or from one of the `allowed` networks."""
+    peer = request.reply.peer
+    if not is_local(peer, request.reply.local, allowed):
+        log.warning("administration refused", extra={"request": what, "peer": peer})
+        raise Refused(
+            ResponseCode.NO_PERMISSION,
+            f"{what} from {host_of(peer)} is refused: it destroys data or changes configuration, and is served to"
+            " this machine only; run the tool on the broker's host, or name yours in adminAllowFrom",
+        )

@@ -279,6 +279,16 @@ class MessageStore:
         """Give the position of the oldest message that is not delivered yet (None: there is none): delayed, timed, half
         messages. Retention spares it, also when the disk is full: refusing writes is better than losing messages."""
         self.on_failure: Callable[[Exception], None] | None = None
+        self.space = (0, 0)
+        """Free and all bytes of the disk, as last measured."""
+        self.closed_to_producers = False
+        """The room that is left is for consumers and operators (`broker.features.retention`)."""
+
+    @property
+    def on_reserve(self) -> bool:
+        """Whether less than the reserve is free."""
+        free, total = self.space
+        return free < self.config.retention.reserve(total)
 
     # -- marks -----------------------------------------------------------------------------------------------------
 
@@ -569,7 +579,6 @@ class MessageStore:
         if not infos:
             return 0
         free, total = await self.fs.space()
-        segments = [SealedSegment(info.last_index, await self._newest_ms(info.last_index)) for info in infos]
         if removable is None:
             if len(self._snapshots) < 2:
                 await self.snapshot()
@@ -580,6 +589,11 @@ class MessageStore:
             if position is not None:
                 spared = [info.base_index - 1 for info in infos if info.end_position > position]
                 removable = min([removable, *spared])
+        segments: list[SealedSegment] = []
+        deleted, share = True, self.log.segment_bytes / total if total else 0.0
+        for info in infos:
+            deleted = deleted and info.last_index <= removable and not await self.queues.holds_below(info.end_position)
+            segments.append(SealedSegment(info.last_index, await self._newest_ms(info.last_index), share, deleted))
         count = expired(
             segments,
             replace(self.config.retention, delete_hours=frozenset(range(24))) if any_hour else self.config.retention,

@@ -25,6 +25,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
+from itertools import accumulate
 from typing import Final
 from zlib import crc32
 
@@ -249,7 +250,7 @@ def _split(directory: bytes, count: int) -> tuple[array[int], ...]:
 class _Queue:
     """One queue: the units in memory and its bounds."""
 
-    __slots__ = ("base", "low", "sealed", "words")
+    __slots__ = ("base", "low", "sealed", "sums", "words")
 
     def __init__(self, first: int) -> None:
         self.low = first
@@ -259,6 +260,8 @@ class _Queue:
         self.sealed = first
         """Offsets below this one are in sealed files."""
         self.words: array[int] = array("q")
+        self.sums: dict[int, int] | None = None
+        """First offset of a block of `_ROW_UNITS` → the bytes of its records, where somebody has asked."""
 
     @property
     def end(self) -> int:
@@ -287,6 +290,8 @@ class QueueIndex:
         self._segments: list[IndexSegment] = []
         self._sealed_to = 0
         """Log index up to which units are in sealed files."""
+        self._holder = 0
+        """The queue that last had a message below a position that was asked for."""
 
     # -- what readers ask ----------------------------------------------------------------------------------------------
 
@@ -352,6 +357,44 @@ class QueueIndex:
             if row is not None:
                 return segment, row
         raise IndexDamaged(INDEX_DIR, f"no sealed file has offset {offset} of queue {key:x}")
+
+    async def size(self, key: int, start: int, end: int) -> int:
+        """The bytes of the records at offsets `[start, end)`. Whole blocks are read once. Raises like `units`."""
+        queue, total = self._queues.get(key), 0
+        while queue is not None and start < end:
+            count = min(end - start, _ROW_UNITS - start % _ROW_UNITS)
+            found = queue.sums.get(start) if queue.sums and count == _ROW_UNITS else None
+            if found is None:
+                sizes = (await self.units(key, start, count))[1::UNIT_WORDS]
+                found = sum(sizes)
+                if len(sizes) == _ROW_UNITS:
+                    queue.sums = queue.sums or {}
+                    queue.sums[start] = found
+            total += found
+            start += count
+        return total
+
+    async def offset_by_size(self, key: int, most: int) -> int:
+        """The first offset from which on a queue has `most` bytes or less, else its newest. Raises like `units`."""
+        at, end = self.first_offset(key), self.next_offset(key)
+        over = await self.size(key, at, end) - most
+        while over > 0 and at < end - 1 and (words := await self.units(key, at, min(_ROW_UNITS, end - 1 - at))):
+            sums = list(accumulate(words[1::UNIT_WORDS]))
+            count = min(bisect_left(sums, over) + 1, len(sums))
+            at, over = at + count, over - sums[count - 1]
+        return at
+
+    async def holds_below(self, position: int) -> bool:
+        """Whether some queue keeps a message that lies below a log position; yes where that cannot be read."""
+        for key in (self._holder, *self._queues):
+            try:
+                words = await self.units(key, self.first_offset(key), 1)
+            except (LookupError, IndexDamaged, OSError):
+                return True
+            if words and words[0] < position:
+                self._holder = key
+                return True
+        return False
 
     def position_of(self, key: int, offset: int) -> int:
         """Log position of an offset if its unit is in memory, else 0 (it is old)."""
@@ -564,6 +607,8 @@ class QueueIndex:
         for queue in self._queues.values():
             if queue.low >= queue.base and queue.words:
                 queue.low = max(queue.low, queue.base + _count_below(queue.words, position))
+            if queue.sums:
+                queue.sums = {start: size for start, size in queue.sums.items() if start >= queue.low}
 
     async def _raise_lows(self, segment: IndexSegment, position: int, first_index: int) -> None:
         for row, key in enumerate(segment.keys):

@@ -29,7 +29,13 @@ class RetentionConfig:
     disk_share_max: float = 0.75
     """Above this share of the disk expired segments go at any hour (`diskMaxUsedSpaceRatio`)."""
     disk_share_force: float = 0.85
-    """Above this share the oldest segments go although they have not expired."""
+    """Above this share the oldest segments go although they have not expired, as many as bring the disk below it."""
+    reserve_bytes: int = 256 << 20
+    """Room that producers may not fill (`diskReserveBytes`)."""
+
+    def reserve(self, disk_bytes: int) -> int:
+        """The reserve on a disk of this size: a twentieth of it at most."""
+        return min(self.reserve_bytes, disk_bytes // 20)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +45,10 @@ class SealedSegment:
     last_index: int
     newest_ms: int
     """Store time of its newest message."""
+    share: float = 0.0
+    """Of the disk."""
+    deleted: bool = False
+    """All its messages were deleted with their topics, or trimmed from them."""
 
 
 def expired(
@@ -50,12 +60,13 @@ def expired(
     """
     may_go = max(0, len(segments) - (KEEP_SEGMENTS - 1))
     in_hours = datetime.fromtimestamp(now_ms / 1000).hour in config.delete_hours
-    count = 0
+    count, left = 0, used_share
     for segment in segments[:may_go]:
         if segment.last_index > removable:
             break
-        old = now_ms - segment.newest_ms >= config.reserved_ms
-        if not (old and (in_hours or used_share > config.disk_share_max)) and used_share <= config.disk_share_force:
+        old = segment.deleted or now_ms - segment.newest_ms >= config.reserved_ms
+        if not (old and (in_hours or used_share > config.disk_share_max)) and left <= config.disk_share_force:
             break
         count += 1
+        left -= segment.share
     return count

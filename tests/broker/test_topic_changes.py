@@ -111,7 +111,7 @@ async def test_write_queues_that_nobody_can_read_are_refused(autojump_clock: Moc
     [
         ("+cleanup.policy=COMPACTION", "cleanup.policy=COMPACTION"),
         ("+queue.type=BatchCQ", "queue.type=BatchCQ"),
-        ("+reserve.time=60000", "reserve.time=60000"),
+        ("+reserve.time=soon", "reserve.time = 'soon'"),
         ("+message.type=ODD", "message.type=ODD"),
         ("+message.type=FIFO,+no.such=1", "no.such"),
     ],

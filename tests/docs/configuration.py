@@ -104,6 +104,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "deleteWhen": "hours of the day in which expired segments are deleted",
         "diskMaxUsedSpaceRatio": "a disk fuller than this deletes expired segments at any hour",
         "diskSpaceCleanForciblyRatio": "a disk fuller than this deletes the oldest segments, expired or not",
+        "diskReserveBytes": "room that producers may not fill, 5 % of the disk at most; 0: none",
         "cleanFileForciblyEnable": "false: never delete what has not expired",
     },
     "Topics and consumer groups": {

@@ -32,3 +32,8 @@ def test_segments_go_by_age_hour_and_pressure(
     ages: tuple[float, ...], config: RetentionConfig, used: float, removable: int, count: int
 ) -> None:
     assert expired(segments(*ages), config, now_ms=NOW, used_share=used, removable=removable) == count
+
+
+def test_a_full_disk_takes_no_more_unexpired_segments_than_it_must() -> None:
+    young = [SealedSegment(n, NOW, share=0.02) for n in range(40)]
+    assert expired(young, NO_HOUR, now_ms=NOW, used_share=0.9, removable=10_000) == 3

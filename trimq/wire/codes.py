@@ -176,6 +176,8 @@ class RequestCode(IntEnum):
     """trimq extension: messages of several topics as one entry. Body `trimq.wire.body.atomic`."""
     LIST_TRANSACTIONS = 9022
     """trimq extension: undecided transactions. Body `trimq.wire.body.topic_config.TransactionList`."""
+    PURGE_TOPIC = 9023
+    """Delete the messages of a topic."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

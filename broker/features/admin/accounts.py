@@ -40,7 +40,18 @@ IN_USE_S = 3_600.0
 
 SETTINGS_MAX = 200
 """Characters of changed settings in a line of the trail."""
-_NAMED = ("topic", "groupName", "group", "consumerGroup", "srcGroup", "destGroup", "node", "action", "strategy")
+_NAMED = (
+    "topic",
+    "groupName",
+    "group",
+    "consumerGroup",
+    "srcGroup",
+    "destGroup",
+    "node",
+    "action",
+    "strategy",
+    "attributes",
+)
 """Ext fields that say what an operator's request is about."""
 
 

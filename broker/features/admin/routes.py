@@ -21,12 +21,12 @@ from broker.features.admin.groups import GroupAdmin, OffsetAdmin
 from broker.features.admin.progress import ProgressAdmin
 from broker.features.admin.replication import MasterSlaveAdmin, ReplicationAdmin
 from broker.features.admin.topics import TopicAdmin
+from broker.features.retention import TopicRetention
 from broker.server.dispatcher import Needs, Route, Slow, slow
-from broker.server.request import Refused, Request
+from broker.server.request import Request, require_local
 from broker.server.worker_pool import Lane
-from trimq.remoting.listening import host_of, is_local
 from trimq.wire.codes import RequestCode as Code
-from trimq.wire.codes import ResponseCode, code_name
+from trimq.wire.codes import code_name
 
 __all__ = ["Administration", "admin_routes", "guarded"]
 
@@ -38,16 +38,10 @@ def guarded(handler: Slow, allowed: Sequence[str], access: Access) -> Slow:
     """The same handler, for local requests only as long as accounts are off."""
 
     async def serve(request: Request) -> bytes | None:
-        peer, local = request.reply.peer, request.reply.local
         name = code_name(request.command.code)
-        if not access.on and not is_local(peer, local, allowed):
-            log.warning("administration refused", extra={"request": name, "peer": peer})
-            raise Refused(
-                ResponseCode.NO_PERMISSION,
-                f"{name} from {host_of(peer)} is refused: it destroys data or changes configuration, and is served to"
-                " this machine only; run the tool on the broker's host, or name yours in adminAllowFrom",
-            )
-        log.info("administration", extra={"request": name, "peer": peer, **_about(request)})
+        if not access.on:
+            require_local(request, name, allowed)
+        log.info("administration", extra={"request": name, "peer": request.reply.peer, **_about(request)})
         return await handler(request)
 
     return serve
@@ -62,6 +56,7 @@ class Administration:
     """Everything that serves operators in one replica."""
 
     topics: TopicAdmin
+    retention: TopicRetention
     groups: GroupAdmin
     progress: ProgressAdmin
     offsets: OffsetAdmin
@@ -89,6 +84,7 @@ def admin_routes(serving: Administration, lane: Lane, allowed: Sequence[str]) ->
         Code.UPDATE_AND_CREATE_TOPIC: slow(topics.create, lane, leader),
         Code.UPDATE_AND_CREATE_TOPIC_LIST: slow(topics.create_many, lane, leader),
         Code.DELETE_TOPIC_IN_BROKER: slow(local(topics.delete), lane, leader),
+        Code.PURGE_TOPIC: slow(local(serving.retention.purge), lane, leader),
         Code.GET_ALL_TOPIC_CONFIG: slow(topics.all_topics, lane, right=LOGIN),
         Code.GET_TOPIC_CONFIG: slow(topics.one_topic, lane, leader, right=SEE_TOPIC),
         Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER: slow(topics.system_topics, lane, right=LOGIN),

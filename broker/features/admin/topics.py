@@ -8,23 +8,26 @@ others are unread, and write queues that nobody can read. So is an attribute tha
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from broker.auth.accounts import TOPIC
 from broker.features.admin.wire_forms import data_version, topic_config
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.retention import Limits, TopicRetention
 from broker.log.metadata_ops import create_topic
 from broker.metadata.ops import ConfigPut, Op, TopicDel, key_of
 from broker.metadata.topics import TopicInfo
-from broker.server.request import Refused, Request
+from broker.server.request import Refused, Request, require_local
 from trimq.errors import BadName, ProtocolError
 from trimq.message import names
+from trimq.typed_values import ConfigError
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import TopicList
 from trimq.wire.body.stats import TopicOffset, TopicStatsTable
-from trimq.wire.body.topic_config import CreateTopicList, TopicConfigTable
+from trimq.wire.body.topic_config import KEEP_BYTES, KEEP_TIME, CreateTopicList, TopicConfigTable
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.admin import CreateTopicHeader, TopicStatsHeader
 
@@ -32,6 +35,8 @@ if TYPE_CHECKING:
     from broker.features.registration import Registration
 
 __all__ = ["TopicAdmin"]
+
+log = logging.getLogger(__name__)
 
 QUEUES_MAX = 65_536
 """A queue key has 16 bits for the queue."""
@@ -42,22 +47,25 @@ ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     "message.type": ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED"),
     "cleanup.policy": ("DELETE",),
     "queue.type": ("SimpleCQ",),
-    "reserve.time": ("-1",),
+    KEEP_TIME: (),
+    KEEP_BYTES: (),
 }
-"""RocketMQ's attributes of a topic, with the values that say what this broker does."""
+"""Attributes of a topic, with the values that say what this broker does; `Limits` reads those that list none."""
 
 
 class TopicAdmin(Feature):
     """Administers the topics of one replica group."""
 
-    def __init__(self, replica: ReplicaContext, registration: Registration) -> None:
+    def __init__(self, replica: ReplicaContext, registration: Registration, retention: TopicRetention) -> None:
         super().__init__(replica)
         self._registration = registration
+        self._retention = retention
 
     async def create(self, request: Request) -> bytes:
         """Code 17. Answered when the topic is applied and the name servers know it (or do not answer in a second)."""
         header = CreateTopicHeader.from_ext(request.ext)
         _check_new(header)
+        await self._check_limits(request, header)
         name = header.topic.encode()
         known = self._intake.view.topic(name)
         if not header.auto:
@@ -92,7 +100,7 @@ class TopicAdmin(Feature):
             _check_new(header)
             known = self._intake.view.topic(header.topic.encode())
             self._check_hides_nothing(header, known)
-            _attributes(known, header.attributes)
+            await self._check_limits(request, header)
             headers.append(header)
         for header in headers:
             await self._intake.apply(
@@ -100,6 +108,18 @@ class TopicAdmin(Feature):
             )
         await self._registration.told()
         return request.success()
+
+    async def _check_limits(self, request: Request, header: CreateTopicHeader) -> None:
+        """A limit deletes messages, so it is guarded as deleting is. Raises `Refused`."""
+        try:
+            limits = Limits.of(_attributes(None, header.attributes))
+        except ConfigError as error:
+            raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
+        if any(limits):
+            if not self._access.on:
+                require_local(request, header.attributes[:100], self._config.admin_allow)
+            await self._retention.allow(header.topic, limits.age_ms)
+            log.info("limits for a topic", extra={"topic": header.topic, "by": request.reply.peer, **limits._asdict()})
 
     def _ops(self, header: CreateTopicHeader, known: TopicInfo | None, who: str) -> list[Op]:
         template = header.topic == names.DEFAULT_TOPIC
@@ -259,7 +279,7 @@ def _check_attribute(name: str, value: str) -> None:
         raise Refused(
             ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: there are {', '.join(ATTRIBUTES)}"
         )
-    if value not in allowed:
+    if allowed and value not in allowed:
         raise Refused(
             ResponseCode.INVALID_PARAMETER, f"{name}={value} is not supported: {name} can be {', '.join(allowed)}"
         )

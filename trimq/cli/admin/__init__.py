@@ -20,6 +20,8 @@ command = LazyGroup(
         "updateTopic": Entry("trimq.cli.admin.topic:update_topic", "Create a topic or change its queues."),
         "updateTopicPerm": Entry("trimq.cli.admin.topic:update_perm", "Say whether a topic may be read and written."),
         "deleteTopic": Entry("trimq.cli.admin.topic:delete_topic", "Delete a topic and its messages."),
+        "purgeTopic": Entry("trimq.cli.admin.topic:purge_topic", "Delete the messages of a topic, which stays."),
+        "topicRetention": Entry("trimq.cli.admin.topic:topic_retention", "How long and how much a topic keeps."),
         "topicStatus": Entry(
             "trimq.cli.admin.topic:topic_status", "Offsets of each queue, and the last message's time."
         ),

@@ -21,25 +21,27 @@ from trimq.cli.admin.session import (
     tell_each,
     yes_option,
 )
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async, utc
+from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, read_time, run_async, utc
 from trimq.errors import NoRoute, TrimqError
 from trimq.message.names import check_topic, is_derived, is_reserved, is_system_topic
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.body.stats import TopicOffset, TopicStatsTable
-from trimq.wire.body.topic_config import TopicConfigTable
+from trimq.wire.body.topic_config import KEEP_BYTES, KEEP_TIME, TopicConfig, TopicConfigTable
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.admin import CreateTopicHeader, TopicStatsHeader
+from trimq.wire.headers.admin import CreateTopicHeader, PurgeTopicHeader, TopicStatsHeader
 
 __all__ = [
     "allocate",
     "delete_topic",
     "known_route",
+    "purge_topic",
     "queue_offsets",
     "readers_of",
     "topic_clusters",
     "topic_list",
+    "topic_retention",
     "topic_route",
     "topic_status",
     "update_perm",
@@ -145,6 +147,7 @@ def _perm(perm: int) -> str:
 @click.option("-w", "--write-queues", type=click.IntRange(1, 65535), default=8, show_default=True)
 @click.option("-p", "--perm", type=click.Choice(["2", "4", "6"]), default="6", help="2 write, 4 read, 6 both.")
 @click.option("-o", "--order", is_flag=True, help="Mark it as an ordered topic.")
+@click.option("-a", "--attributes", default="", metavar="+NAME=VALUE,-NAME", help="Attributes to set and to remove.")
 @click.option("--hide-unread", is_flag=True, help="Take queues away although they hold unread messages.")
 @json_option
 def update_topic(
@@ -156,6 +159,7 @@ def update_topic(
     write_queues: int,
     perm: str,
     order: bool,
+    attributes: str,
     hide_unread: bool,
     as_json: bool,
 ) -> None:
@@ -166,6 +170,7 @@ def update_topic(
         write_queue_nums=write_queues,
         perm=int(perm),
         order=order,
+        attributes=attributes,
         force=hide_unread or None,
     )
     run_async(partial(_update_topic, namesrv, header, cluster, broker, as_json))
@@ -198,23 +203,134 @@ def update_perm(namesrv: str, topic: str, perm: str, cluster: str | None, broker
         async with open_session(namesrv) as session:
 
             async def change(address: str) -> Changes:
-                answer = await session.ask(address, RequestCode.GET_ALL_TOPIC_CONFIG)
-                config = TopicConfigTable.from_json(answer.body).topicConfigTable.get(topic)
-                if config is None:
-                    raise NoRoute(f"{address} has no topic {topic}", advice=f"trimq admin topicRoute -t {topic}")
-                header = CreateTopicHeader(
-                    topic=topic,
-                    read_queue_nums=config.readQueueNums,
-                    write_queue_nums=config.writeQueueNums,
-                    perm=int(perm),
-                    topic_filter_type=config.topicFilterType,
-                    topic_sys_flag=config.topicSysFlag,
-                    order=config.order,
-                )
+                config = await _config_at(session, topic, address)
+                header = _unchanged(config, perm=int(perm))
                 await session.ask(address, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
                 return {"permission": (_perm(config.perm), _perm(header.perm))}
 
             await tell_each(topic, await leaders(session, cluster, broker), change, as_json)
+
+    run_async(run)
+
+
+async def _config_at(session: Session, topic: str, address: str) -> TopicConfig:
+    answer = await session.ask(address, RequestCode.GET_ALL_TOPIC_CONFIG)
+    config = TopicConfigTable.from_json(answer.body).topicConfigTable.get(topic)
+    if config is None:
+        raise NoRoute(f"{address} has no topic {topic}", advice=f"trimq admin topicRoute -t {topic}")
+    return config
+
+
+def _unchanged(config: TopicConfig, *, perm: int, attributes: str = "") -> CreateTopicHeader:
+    """The request that leaves a topic as it is but for these."""
+    return CreateTopicHeader(
+        topic=config.topicName,
+        read_queue_nums=config.readQueueNums,
+        write_queue_nums=config.writeQueueNums,
+        perm=perm,
+        topic_filter_type=config.topicFilterType,
+        topic_sys_flag=config.topicSysFlag,
+        order=config.order,
+        attributes=attributes,
+    )
+
+
+async def _holders(session: Session, topic: str, cluster: str | None, broker: str | None) -> dict[str, str]:
+    """Those of the leaders that have the topic. Raises `NoRoute` when none has, or one that has is missing."""
+    targets = await leaders(session, cluster, broker)
+    route = None if broker else await session.route(topic)
+    for each in route.brokerDatas if route is not None else ():
+        if each.brokerName not in targets and cluster in (None, each.cluster):
+            raise NoRoute(f"{each.brokerName} has {topic} and no leader", advice="wait for one, or name others with -b")
+    stats = await in_parallel(targets.values(), partial(queue_offsets, session, topic))
+    holding = {name: targets[name] for name, found in zip(targets, stats, strict=True) if found is not None}
+    if not holding:
+        raise NoRoute(f"there is no topic {topic} on {', '.join(targets)}", advice="trimq admin topicList shows all")
+    return holding
+
+
+async def _at_stake(session: Session, topic: str, holding: Mapping[str, str]) -> str:
+    stats = await in_parallel(holding.values(), partial(queue_offsets, session, topic))
+    readers = await in_parallel(holding.values(), partial(readers_of, session, topic))
+    count = sum(each.maxOffset - each.minOffset for found in stats if found for each in found.values())
+    names = ", ".join(sorted({group for groups in readers for group in groups})) or "none"
+    return f"{topic} holds {count} messages; consumer groups that read it: {names}"
+
+
+@click.command("topicRetention")
+@namesrv_option
+@click.option("-t", "--topic", required=True)
+@click.option("--age", metavar="TIME|off", help="Delete messages at this age, such as 30m or 2d.")
+@click.option("--queue-size", metavar="SIZE|off", help="Delete the oldest of a queue that holds more, such as 500MiB.")
+@cluster_option
+@broker_option
+@json_option
+def topic_retention(
+    namesrv: str,
+    topic: str,
+    age: str | None,
+    queue_size: str | None,
+    cluster: str | None,
+    broker: str | None,
+    as_json: bool,
+) -> None:
+    """Show or set how long and how much a topic keeps. What is over a limit is deleted, read or not."""
+    wanted = {name: value for name, value in ((KEEP_TIME, age), (KEEP_BYTES, queue_size)) if value is not None}
+    attributes = ",".join(f"-{name}" if value == "off" else f"+{name}={value}" for name, value in wanted.items())
+
+    async def run() -> None:
+        async with open_session(namesrv) as session:
+            holding = await _holders(session, topic, cluster, broker)
+
+            async def change(address: str) -> Changes:
+                config = await _config_at(session, topic, address)
+                header = _unchanged(config, perm=config.perm, attributes=attributes)
+                await session.ask(address, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
+                return {name: (config.attributes.get(name, "off"), value) for name, value in wanted.items()}
+
+            if wanted:
+                await tell_each(topic, holding, change, as_json)
+                return
+            configs = await in_parallel(holding.values(), partial(_config_at, session, topic))
+        rows = [
+            [name, config.attributes.get(KEEP_TIME, "off"), config.attributes.get(KEEP_BYTES, "off")]
+            for name, config in zip(holding, configs, strict=True)
+        ]
+        if as_json:
+            print_json([dict(zip(("broker", "age", "queue_size"), row, strict=True)) for row in rows])
+        else:
+            print_table(["broker", "age", "queue size"], rows)
+
+    run_async(run)
+
+
+@click.command("purgeTopic")
+@namesrv_option
+@click.option("-t", "--topic", required=True)
+@click.option("--before", metavar="TIME", help="Only what was stored before this time.")
+@cluster_option
+@broker_option
+@yes_option
+@json_option
+def purge_topic(
+    namesrv: str, topic: str, before: str | None, cluster: str | None, broker: str | None, yes: bool, as_json: bool
+) -> None:
+    """Delete the messages of a topic, which stays; says first who reads it, and asks."""
+    before_ms = None if before is None else round(read_time(before, "--before").timestamp() * 1000)
+    header = PurgeTopicHeader(topic=topic, before=before_ms)
+
+    async def run() -> None:
+        async with open_session(namesrv) as session:
+            holding = await _holders(session, topic, cluster, broker)
+            if not yes:
+                which = "All that it holds" if before_ms is None else f"What was stored before {utc(before_ms)} UTC"
+                ask_before_deleting(f"{await _at_stake(session, topic, holding)}\n{which} goes, read or not.")
+
+            async def purge(address: str) -> str:
+                answer = await session.ask(address, RequestCode.PURGE_TOPIC, header.to_ext())
+                return f"{answer.ext['deleted']} messages deleted"
+
+            await tell_each(topic, holding, purge, as_json)
 
     run_async(run)
 
@@ -235,20 +351,9 @@ async def _delete_topic(
     namesrv: str, topic: str, cluster: str | None, broker: str | None, yes: bool, as_json: bool
 ) -> None:
     async with open_session(namesrv) as session:
-        targets = await leaders(session, cluster, broker)
-        stats = dict(
-            zip(targets, await in_parallel(targets.values(), partial(queue_offsets, session, topic)), strict=True)
-        )
-        holding = {name: targets[name] for name, found in stats.items() if found is not None}
-        if not holding:
-            raise NoRoute(
-                f"there is no topic {topic} on {', '.join(targets)}", advice="trimq admin topicList shows all"
-            )
+        holding = await _holders(session, topic, cluster, broker)
         if not yes:
-            readers = await in_parallel(holding.values(), partial(readers_of, session, topic))
-            count = sum(each.maxOffset - each.minOffset for found in stats.values() if found for each in found.values())
-            names = ", ".join(sorted({group for groups in readers for group in groups})) or "none"
-            ask_before_deleting(f"{topic} holds {count} messages; consumer groups that read it: {names}")
+            ask_before_deleting(await _at_stake(session, topic, holding))
 
         async def delete(address: str) -> Changes:
             await session.ask(address, RequestCode.DELETE_TOPIC_IN_BROKER, TopicStatsHeader(topic=topic).to_ext())

@@ -12,6 +12,8 @@ from trimq.wire.body.base import I32, I64, UNSET, Body, Optional
 from trimq.wire.body.route import DataVersion
 
 __all__ = [
+    "KEEP_BYTES",
+    "KEEP_TIME",
     "CreateTopicList",
     "OpenTransaction",
     "SubscriptionGroupConfig",
@@ -23,6 +25,11 @@ __all__ = [
     "TopicConfigTable",
     "TransactionList",
 ]
+
+KEEP_TIME = "reserve.time"
+"""Attribute of a topic: the age at which its messages are deleted. RocketMQ has it for tiered stores, in hours."""
+KEEP_BYTES = "reserve.bytes"
+"""Ours: what each of its queues holds at most."""
 
 
 class TimedMessage(Body, frozen=True, kw_only=True):

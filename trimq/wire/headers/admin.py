@@ -15,6 +15,7 @@ __all__ = [
     "CorrectionOffsetHeader",
     "CreateTopicHeader",
     "GroupStatusHeader",
+    "PurgeTopicHeader",
     "QueryConsumeQueueHeader",
     "StatsDataHeader",
     "SubscriptionHeader",
@@ -104,6 +105,14 @@ class CreateTopicHeader(Header, frozen=True, kw_only=True):
     force: bool | None = None
     auto: bool = False
     """trimq extension: create the topic as a first send to it would, where that is allowed; leave one that exists."""
+
+
+class PurgeTopicHeader(Header, frozen=True, kw_only=True):
+    """Code 9023."""
+
+    topic: str
+    before: int | None = None
+    """Only what was stored before this time."""
 
 
 class TopicStatsHeader(Header, frozen=True, kw_only=True):
