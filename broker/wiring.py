@@ -267,7 +267,7 @@ class Wiring:
         revive = PopRevive(replica)
         first = FirstOffset(store, replicator)
         pops = PopProcessor(replica, first, revive, lanes.disk)
-        lag = ConsumerLag(state, store, replicator)
+        lag = ConsumerLag(replica)
         parts = Parts(
             config=config,
             state=state,

@@ -1,89 +1,83 @@
-"""How far consumer groups are behind, for the metrics page: in messages, and by the age of the oldest one to be read.
+"""How far consumer groups are behind, for the metrics pages: in messages, in bytes, and by the age of the oldest one.
 
 The leader tells it of every group that has offsets, with members or without: a group is in trouble when they are gone.
-Messages are counted when somebody asks. An age takes a look at a record, so it is that of the message which was next at
-the last sample. What retention deleted is no lag: the group goes on at the first message that is left.
+What retention deleted is no lag: the group goes on at the first message that is left.
+
+All is found out when somebody asks. Ages and bytes may need the disk, so a task of its own reads them, and a page
+leaves out what has not come in time: a disk that hangs must not take the metrics that show it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import trio
 
-from broker.metadata.ops import key_of, tid_of
-from broker.metadata.state import GroupState
-from broker.replication.base import Replicator
+from broker.features.feature import Feature, ReplicaContext
+from broker.metadata.ops import key_of, queue_of, tid_of
 from broker.server.metrics import Family, gauge
-from broker.store.message_store import MessageStore
+from broker.store.errors import StoreError
 from trimq.message.names import RETRY_PREFIX, is_system_group, is_system_topic
 
-__all__ = ["SAMPLE_S", "ConsumerLag"]
+__all__ = ["ConsumerLag"]
 
-SAMPLE_S = 5.0
-TIMES_MAX = 1_000
-"""Records looked at for their time in one sample."""
+READ_S = 2.0
+"""A page waits so long for ages and bytes."""
+PAGES_MAX = 4
+"""Pages that may wait at once."""
 SERIES_MAX = 5_000
 """Of more groups and topics those are told that are furthest behind."""
+KNOWN_MAX = 100_000
+"""Results of reads that are remembered."""
+SLICE = 512
+"""Queues between two turns of the other tasks."""
 
 
-class _Lag(NamedTuple):
+class _Unread(NamedTuple):
+    """Offsets of a queue."""
+
+    key: int
+    start: int
+    end: int
+
+
+@dataclass(slots=True)
+class _Lag:
+    labels: dict[str, str]
+    unread: Sequence[_Unread]
     messages: int
-    oldest_ms: int
-    """Store time of the oldest message to be read, as far as is known; 0: none waits, or it is not known."""
-    group: str
-    topic: str
+    age_ms: int | None
+    """None, as of `size`: not known yet."""
+    size: int | None
 
-    @property
-    def labels(self) -> dict[str, str]:
-        return {
-            "consumer_group": self.group,
-            "topic": self.topic,
-            "is_retry": str(self.topic.startswith(RETRY_PREFIX)).lower(),
-            "is_system": str(is_system_group(self.group) or is_system_topic(self.topic)).lower(),
-        }
+    @classmethod
+    def of(cls, labels: dict[str, str], queues: Sequence[_Unread]) -> _Lag:
+        unread = [each for each in queues if each.start < each.end]
+        known = None if unread else 0
+        return cls(labels, unread, sum(each.end - each.start for each in unread), known, known)
 
 
-class ConsumerLag:
+class ConsumerLag(Feature):
     """One per replica."""
 
-    def __init__(self, state: GroupState, store: MessageStore, replicator: Replicator) -> None:
-        self._state = state
-        self._store = store
-        self._replicator = replicator
-        self._times: dict[tuple[int, int], tuple[int, int]] = {}
-        """(group id, queue) → the offset that was next, and the store time of its message."""
+    def __init__(self, replica: ReplicaContext) -> None:
+        super().__init__(replica)
+        self._ask, self._asked = trio.open_memory_channel[tuple[list[_Lag], trio.Event]](PAGES_MAX)
+        self._known: dict[tuple[object, ...], int] = {}
+        self._looked_at = 0
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Look at the times of waiting messages until cancelled."""
-        task_status.started()
-        while True:
-            await trio.sleep(SAMPLE_S)
-            await self.sample()
-
-    async def sample(self) -> None:
-        """Note the time of the next message of each group in each queue."""
-        times: dict[tuple[int, int], tuple[int, int]] = {}
-        if self._replicator.is_ready:
-            looked_at = 0
-            for group in list(self._state.groups.all()):
-                await trio.lowlevel.checkpoint()
-                for key, following, end in self._queues(group.gid):
-                    known = self._times.get((group.gid, key))
-                    if known is not None and known[0] == following:
-                        times[group.gid, key] = known
-                    elif following < end and looked_at < TIMES_MAX:
-                        looked_at += 1
-                        times[group.gid, key] = following, await self._store.store_time(key, following)
-        self._times = times
-
-    def families(self, now_ms: int) -> list[Family]:
-        """What the metrics page says; nothing where this replica does not lead."""
+    async def families(self, queues_of: str = "") -> list[Family]:
+        """By group and topic, or queue by queue for one topic; nothing where this replica does not lead."""
         if not self._replicator.is_ready:
             return []
-        lags = sorted(self._lags(), reverse=True)
-        told = lags[:SERIES_MAX]
+        lags = sorted(await self._lags(queues_of), key=lambda lag: -lag.messages)
+        told, read = lags[:SERIES_MAX], trio.Event()
+        with suppress(trio.WouldBlock), trio.move_on_after(READ_S):
+            self._ask.send_nowait((told, read))
+            await read.wait()
         return [
             Family(
                 "rocketmq_consumer_lag_messages",
@@ -92,42 +86,81 @@ class ConsumerLag:
                 [(lag.labels, lag.messages) for lag in told],
             ),
             Family(
+                "trimq_consumer_lag_bytes",
+                "gauge",
+                "Stored size of the messages that a consumer group has not finished.",
+                [(lag.labels, lag.size) for lag in told if lag.size is not None],
+            ),
+            Family(
                 "rocketmq_consumer_lag_latency_milliseconds",
                 "gauge",
                 "Age of the oldest message that a consumer group has not finished.",
-                [
-                    (lag.labels, max(0, now_ms - lag.oldest_ms) if lag.messages else 0)
-                    for lag in told
-                    if lag.oldest_ms or not lag.messages
-                ],
+                [(lag.labels, lag.age_ms) for lag in told if lag.age_ms is not None],
             ),
             gauge(
                 "trimq_series_left_out",
-                f"Consumer groups and topics beyond the {SERIES_MAX} that are furthest behind.",
-                len(lags) - len(told),
+                f"Lags beyond the {SERIES_MAX} largest, and those whose age or size was not read in time.",
+                len(lags) - sum(None not in (lag.age_ms, lag.size) for lag in told),
             ),
         ]
 
-    def _lags(self) -> Iterator[_Lag]:
-        for group in self._state.groups.all():
-            behind: dict[int, tuple[int, int]] = {}
-            for key, following, end in self._queues(group.gid):
-                messages, oldest = behind.get(tid_of(key), (0, 0))
-                _, stored_ms = self._times.get((group.gid, key), (0, 0))
-                if following < end and stored_ms:
-                    oldest = min(oldest or stored_ms, stored_ms)
-                behind[tid_of(key)] = messages + end - following, oldest
-            for tid, (messages, oldest) in behind.items():
-                if (topic := self._state.topics.by_id.get(tid)) is not None:
-                    yield _Lag(messages, oldest, group.name, topic.name)
+    async def _lags(self, queues_of: str) -> list[_Lag]:
+        lags: list[_Lag] = []
+        index = self._store.queues
+        for group in list(self._state.groups.all()):
+            offsets = dict(self._state.offsets.of_group(group.gid))
+            for tid in sorted({tid_of(key) for key in offsets}):
+                topic = self._state.topics.by_id.get(tid)
+                if topic is None or queues_of not in ("", topic.name):
+                    continue
+                labels = {
+                    "consumer_group": group.name,
+                    "topic": topic.name,
+                    "is_retry": str(topic.name.startswith(RETRY_PREFIX)).lower(),
+                    "is_system": str(is_system_group(group.name) or is_system_topic(topic.name)).lower(),
+                }
+                queues = [
+                    _Unread(key, max(offsets.get(key, 0), index.first_offset(key)), index.next_offset(key))
+                    for key in (key_of(tid, queue) for queue in range(topic.read_queues))
+                ]
+                if queues_of:
+                    lags += [_Lag.of({**labels, "queue_id": str(queue_of(each.key))}, [each]) for each in queues]
+                else:
+                    lags.append(_Lag.of(labels, queues))
+                await self._share(len(queues))
+        return lags
 
-    def _queues(self, gid: int) -> Iterator[tuple[int, int, int]]:
-        """Each queue of the topics that a group reads: its key, the offset that is next, and its end."""
-        offsets = self._state.offsets.of_group(gid)
-        for tid in sorted({tid_of(key) for key in offsets}):
-            topic = self._state.topics.by_id.get(tid)
-            for queue in range(topic.read_queues if topic is not None else 0):
-                key = key_of(tid, queue)
-                end = self._store.queues.next_offset(key)
-                following = max(offsets.get(key, 0), self._store.queues.first_offset(key))
-                yield key, min(following, end), end
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Read for the pages until cancelled: ages first, since alerts go by them."""
+        task_status.started()
+        async for lags, read in self._asked:
+            now_ms, late = self._clock.wall_ms(), [lag for lag in lags if lag.unread]
+            for lag in late:
+                with suppress(LookupError, StoreError, OSError):  # deleted meanwhile, or damaged
+                    # Store times rise with the position in the log, so one record tells.
+                    _, oldest = min([(await self._once(self._position, *each[:2]), each) for each in lag.unread])
+                    if stored_ms := await self._once(self._store.store_time, oldest.key, oldest.start):
+                        lag.age_ms = max(0, now_ms - stored_ms)
+            for lag in late:
+                with suppress(LookupError, StoreError, OSError):
+                    lag.size = sum([await self._once(self._store.queues.size, *each) for each in lag.unread])
+            read.set()
+
+    async def _position(self, key: int, offset: int) -> int:
+        return (await self._store.queues.units(key, offset, 1))[0]
+
+    async def _once(self, read: Callable[..., Awaitable[int]], *place: int) -> int:
+        """What is stored at a place never changes: a group that stands still costs no reads."""
+        await self._share(1)
+        key = (read.__name__, *place)
+        if not (found := self._known.get(key)):
+            if len(self._known) >= KNOWN_MAX:
+                self._known.clear()
+            found = self._known[key] = await read(*place)
+        return found
+
+    async def _share(self, queues: int) -> None:
+        self._looked_at += queues
+        if self._looked_at >= SLICE:
+            self._looked_at = 0
+            await trio.lowlevel.checkpoint()

@@ -11,8 +11,10 @@ from __future__ import annotations
 import json
 import logging
 from base64 import b64decode
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
+from itertools import islice
+from urllib.parse import parse_qsl
 
 import h11
 import trio
@@ -22,12 +24,12 @@ from broker.auth.access import Access
 from broker.features.admin.broker import Parts, group_status
 from broker.histogram import Timings
 from broker.replication.base import Replicator
-from broker.server.metrics import Family, counted, gauge, histogram, text_page
+from broker.server.metrics import Family, counted, gauge, histogram, text_lines
 from trimq.env import BROKEN, Network, Stream, TaskStatus
 from trimq.remoting.strangers import FirstBytes, sniff
 from trimq.remoting.tls import ServerTls
 
-__all__ = ["Page", "StatusPage", "make_pages", "serve_pages"]
+__all__ = ["Page", "StatusPage", "alive", "make_pages", "serve_pages"]
 
 
 log = logging.getLogger(__name__)
@@ -38,8 +40,11 @@ CONNECTIONS_MAX = 64
 CAUGHT_UP_BYTES = 16 << 20
 """A replica that lacks no more counts as one that would take over."""
 
-Page = Callable[[], tuple[int, str, bytes]]
-"""Status, content type, body."""
+Query = Mapping[str, str]
+Page = Callable[[Query], Awaitable[tuple[int, str, bytes]]]
+"""Gives status, content type, body."""
+SERIES_AT_ONCE = 500
+"""Lines that are written between two turns of the other tasks."""
 
 STATUS_PAGE_OFFSET = 8
 """Above the client port, unless `metricsPort` says otherwise."""
@@ -53,6 +58,11 @@ More = Callable[[], Sequence[Family]]
 
 def json_page(status: int, content: Mapping[str, object]) -> tuple[int, str, bytes]:
     return status, "application/json", json.dumps(to_builtins(content), sort_keys=True).encode() + b"\n"
+
+
+async def alive(_: Query) -> tuple[int, str, bytes]:
+    """The page that says only that the process answers."""
+    return 200, "text/plain", b"ok\n"
 
 
 class StatusPage:
@@ -93,7 +103,7 @@ class StatusPage:
             connection.receive_data(await stream.receive_some(4096))
         if not isinstance(event, h11.Request):
             return
-        path = event.target.decode("ascii", "replace").partition("?")[0]
+        path, _, query = event.target.decode("ascii", "replace").partition("?")
         page = self._pages.get(path)
         if event.method not in (b"GET", b"HEAD"):
             status, kind, body = 405, "text/plain", b"only GET is served here\n"
@@ -103,7 +113,7 @@ class StatusPage:
         elif path not in OPEN_PAGES and not self._may_look(event, stream):
             status, kind, body = 401, "text/plain", b"log in as an account that may look at the cluster\n"
         else:
-            status, kind, body = page()
+            status, kind, body = await page(dict(parse_qsl(query)))
         headers = [("content-type", kind), ("content-length", str(len(body))), ("connection", "close")]
         if status == 401:
             headers.append(("www-authenticate", 'Basic realm="trimq"'))
@@ -150,35 +160,46 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
         "replica": config.node_id,
     }
 
-    def health() -> tuple[int, str, bytes]:
+    async def health(_: Query) -> tuple[int, str, bytes]:
         return json_page(200, group_status(parts))
 
-    def ready() -> tuple[int, str, bytes]:
+    async def ready(_: Query) -> tuple[int, str, bytes]:
         status = replicator.status()
         serving = status.ready or bool(status.leader.addr)
         reason = status.detail or ("" if serving else "no leader is known")
         return json_page(200 if serving else 503, {"ready": serving, "role": status.role.value, "reason": reason})
 
-    def metrics() -> tuple[int, str, bytes]:
+    async def written(families: Sequence[Family]) -> tuple[int, str, bytes]:
+        lines, pieces = text_lines(labels, families), list[str]()
+        while piece := "".join(islice(lines, SERIES_AT_ONCE)):
+            pieces.append(piece)
+            await trio.lowlevel.checkpoint()
+        return 200, "text/plain; version=0.0.4", "".join(pieces).encode()
+
+    async def metrics(_: Query) -> tuple[int, str, bytes]:
         families = [
             *counted(parts.counters),
             *_of_replica(parts),
             *_timings(parts.timings),
             *more(),
             *_of_others(replicator),
-            *parts.lag.families(parts.clock.wall_ms()),
+            *_of_group(parts),
+            *await parts.lag.families(),
         ]
-        return 200, "text/plain; version=0.0.4", text_page(labels, families).encode()
+        return await written(families)
 
-    def alive() -> tuple[int, str, bytes]:
-        return 200, "text/plain", b"ok\n"
+    async def queues(query: Query) -> tuple[int, str, bytes]:
+        if "topic" not in query:
+            return 400, "text/plain", b"name a topic: /metrics/queues?topic=orders\n"
+        return await written(await parts.lag.families(query["topic"]))
 
-    return {"/health": health, "/livez": alive, "/readyz": ready, "/metrics": metrics}
+    return {"/health": health, "/livez": alive, "/readyz": ready, "/metrics": metrics, "/metrics/queues": queues}
 
 
 def _of_replica(parts: Parts) -> list[Family]:
     """Where it stands now."""
     status, members = parts.replicator.status(), parts.members
+    free, total = parts.store.space
     return [
         gauge("trimq_term", "Rises with each election.", status.term),
         gauge("trimq_leader", "1 at the replica that leads and is ready.", int(status.ready)),
@@ -192,6 +213,22 @@ def _of_replica(parts: Parts) -> list[Family]:
             len(members.conflicts),
         ),
         gauge("trimq_client_ids_doubled", "Client ids that two consumers use at once.", len(members.doubled)),
+        gauge("rocketmq_broker_permission", "4 read and 2 write.", parts.config.permission),
+        gauge("rocketmq_storage_size_bytes", "Used bytes of the store's file system.", total - free),
+        gauge("trimq_disk_free_bytes", "Free bytes of the store's file system.", free),
+        gauge("trimq_disk_on_reserve", "1 while less than diskReserveBytes is free.", int(parts.store.on_reserve)),
+    ]
+
+
+def _of_group(parts: Parts) -> list[Family]:
+    """What all replicas have alike; only the leader tells it, so that sums are right."""
+    if not parts.replicator.is_ready:
+        return []
+    state = parts.state
+    return [
+        gauge("rocketmq_topic_number", "Topics, those of the system included.", len(state.topics.by_id)),
+        gauge("rocketmq_consumer_group_number", "Consumer groups.", len(state.groups.by_id)),
+        gauge("rocketmq_half_messages", "Undecided transactions.", len(state.transactions.open)),
     ]
 
 

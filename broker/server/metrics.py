@@ -8,13 +8,13 @@ housekeeping service, so nothing here reads a clock.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from broker.histogram import Histogram
 
-__all__ = ["SAMPLE_S", "Counters", "Family", "Rates", "counted", "gauge", "histogram", "text_page"]
+__all__ = ["SAMPLE_S", "Counters", "Family", "Rates", "counted", "gauge", "histogram", "text_lines"]
 
 
 SAMPLE_S = 10.0
@@ -174,15 +174,14 @@ def histogram(name: str, help: str, found: Histogram) -> Family:
     return Family(name, "histogram", help, [*samples, ({_PART: "_sum"}, found.sum), ({_PART: "_count"}, total)])
 
 
-def text_page(labels: Mapping[str, str], families: Iterable[Family]) -> str:
-    """The page. `labels` are those of all series."""
-    lines: list[str] = []
+def text_lines(labels: Mapping[str, str], families: Iterable[Family]) -> Iterator[str]:
+    """The page, line by line. `labels` are those of all series."""
+    common = _text(labels)
     for family in families:
-        lines += [f"# HELP {family.name} {family.help}", f"# TYPE {family.name} {family.kind}"]
+        yield f"# HELP {family.name} {family.help}\n# TYPE {family.name} {family.kind}\n"
         for own, value in family.samples:
-            part = own.get(_PART, "")
-            lines.append(f"{family.name}{part}{{{_text({**labels, **own})}}} {_number(value)}")
-    return "\n".join(lines) + "\n"
+            both = ",".join(filter(None, (common, _text(own))))
+            yield f"{family.name}{own.get(_PART, '')}{{{both}}} {_number(value)}\n"
 
 
 def _text(labels: Mapping[str, str]) -> str:

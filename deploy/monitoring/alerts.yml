@@ -47,6 +47,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} refuses messages: the clients' logs have the reason."
+      - alert: TrimqDiskFills
+        expr: trimq_disk_free_bytes / (trimq_disk_free_bytes + rocketmq_storage_size_bytes) < 0.1
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "Less than a tenth of the disk of {{ $labels.replica }} ({{ $labels.node_id }}) is free."
       - alert: TrimqConsumersLate
         expr: >-
           max by (cluster, consumer_group, topic)

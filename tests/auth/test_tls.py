@@ -16,7 +16,7 @@ from click.testing import CliRunner
 
 import trimq
 from broker.auth.access import Access
-from broker.server.http_status import StatusPage
+from broker.server.http_status import StatusPage, alive
 from namesrv.config import NamesrvConfig, parse
 from namesrv.server import serve_namesrv
 from tests.remoting.test_server import Echo, read_frames, request
@@ -148,7 +148,7 @@ async def test_a_gateway_speaks_tls_as_well(files: Path) -> None:
 
 async def test_pages_speak_tls_as_well(files: Path, tmp_path: Path) -> None:
     tls = ServerTls(f"{files}/127.0.0.1.pem", f"{files}/127.0.0.1.key")
-    page = StatusPage({"/livez": lambda: (200, "text/plain", b"ok")}, Access({}), tls)
+    page = StatusPage({"/livez": alive}, Access({}), tls)
     async with trio.open_nursery() as nursery:
         port = await nursery.start(partial(page.serve, TrioNetwork(), "127.0.0.1", 0))
         for context in (None, client_context(f"{files}/ca.pem")):

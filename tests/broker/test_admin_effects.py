@@ -123,7 +123,7 @@ async def test_what_is_answered_0_has_its_effect(code: int, autojump_clock: Mock
         answer = await user.ask(code, {key: str(value) for key, value in word.ext.items()}, body.encode())
         assert (answer.code, answer.remark) == (ResponseCode.SUCCESS, "")
         after = tables(replica)
-        assert {name for name in after if after[name] != before[name]} == word.changes
+        assert {name for name in after if after[name] != before.get(name, after[name])} == word.changes
 
 
 @pytest.mark.trio

@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-import re
-
 import pytest
 import trio
+from prometheus_client.parser import text_string_to_metric_families
 from trio.testing import MockClock
 
-from broker.features.consumer_lag import SAMPLE_S
 from broker.replica import Replica
 from broker.server.http_status import make_pages
+from broker.store.fs_memory import MemoryFileSystem
 from tests.broker.support import User, open_local
 from trimq.wire.codes import RequestCode
 
+MESSAGES, BYTES = "rocketmq_consumer_lag_messages", "trimq_consumer_lag_bytes"
+AGE = "rocketmq_consumer_lag_latency_milliseconds"
 
-def shown(replica: Replica, name: str, topic: str = "T") -> dict[str, float]:
-    """Consumer group → value, of one topic."""
-    page = make_pages(replica.parts)["/metrics"]()[2].decode()
-    found = {}
-    for labels, value in re.findall(rf"^{name}\{{(.*)\}} (\S+)$", page, re.MULTILINE):
-        said = dict(re.findall(r'(\w+)="([^"]*)"', labels))
-        if said.get("topic") == topic:
-            found[said["consumer_group"]] = float(value)
-    return found
+
+async def shown(replica: Replica, name: str, by: str = "consumer_group") -> dict[str, float]:
+    """Consumer group, or queue → value, of topic T."""
+    _, _, page = await make_pages(replica.parts)["/metrics/queues" if by == "queue_id" else "/metrics"]({"topic": "T"})
+    samples = [each for family in text_string_to_metric_families(page.decode()) for each in family.samples]
+    return {each.labels[by]: each.value for each in samples if each.name == name and each.labels["topic"] == "T"}
 
 
 async def commit(user: User, group: str, offset: int) -> None:
@@ -39,11 +37,38 @@ async def test_lag_is_what_a_group_has_not_finished_and_as_old_as_the_oldest_of_
             await trio.sleep(10)
         await commit(user, "late", 2)
         await commit(user, "done", 5)
-        await trio.sleep(2 * SAMPLE_S)
-        assert shown(replica, "rocketmq_consumer_lag_messages") == {"late": 3, "done": 0}
-        age = shown(replica, "rocketmq_consumer_lag_latency_milliseconds")
-        assert age["late"] == pytest.approx(30_000 + 2_000 * SAMPLE_S, abs=1_000)
-        assert age["done"] == 0, "an idle group is not late"
+        assert await shown(replica, MESSAGES) == {"late": 3, "done": 0}
+        assert await shown(replica, BYTES) == {"late": len((await user.pull("T", 0, 2)).body), "done": 0}
+        assert await shown(replica, AGE) == {"late": pytest.approx(30_000, abs=1_000), "done": 0}
+        await commit(user, "late", 4)
+        assert (await shown(replica, AGE))["late"] == pytest.approx(10_000, abs=1_000), "at once"
+
+
+@pytest.mark.trio
+async def test_lag_is_told_queue_by_queue_and_the_oldest_counts_for_the_topic(autojump_clock: MockClock) -> None:
+    async with open_local() as (replica, user, _):
+        for queue in (2, 0, 0):
+            await user.send("T", b"x", queue=queue)
+            await trio.sleep(10)
+        await commit(user, "g", 0)
+        assert await shown(replica, MESSAGES, "queue_id") == {"0": 2, "1": 0, "2": 1, "3": 0}
+        ages = {"0": 20_000, "1": 0, "2": 30_000, "3": 0}
+        assert await shown(replica, AGE, "queue_id") == pytest.approx(ages, abs=1_000)
+        assert await shown(replica, AGE) == pytest.approx({"g": 30_000}, abs=1_000)
+
+
+@pytest.mark.trio
+async def test_a_slow_disk_takes_ages_from_the_page_and_not_the_page(autojump_clock: MockClock) -> None:
+    async with open_local() as (_, user, world):
+        await user.send("T", b"x")
+        await commit(user, "g", 0)
+    async with open_local(world) as (replica, _, _):
+        assert isinstance(replica.store.fs, MemoryFileSystem)
+        replica.store.fs.latency_s = 10
+        assert (await shown(replica, MESSAGES), await shown(replica, AGE)) == ({"g": 1}, {})
+        replica.store.fs.latency_s = 0
+        await trio.sleep(10)
+        assert "g" in await shown(replica, AGE)
 
 
 @pytest.mark.trio
@@ -51,6 +76,6 @@ async def test_a_group_without_members_is_told_and_a_deleted_topic_is_not(autoju
     async with open_local() as (replica, user, _):
         await user.send("T", b"x")
         await commit(user, "g", 0)
-        assert shown(replica, "rocketmq_consumer_lag_messages") == {"g": 1}
+        assert await shown(replica, MESSAGES) == {"g": 1}
         await user.ask(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"})
-        assert shown(replica, "rocketmq_consumer_lag_messages") == {}
+        assert await shown(replica, MESSAGES) == {}

@@ -33,7 +33,7 @@ async def test_different_subscriptions_are_said_once_counted_and_shown(
         for version in (2, 3, 4):
             await other.heartbeat("c2", "g", {"T": "A", "U": "*"}, version=version)
         assert said(caplog, DIFFERENT) == 1
-        _, _, page = make_pages(replica.parts)["/metrics"]()
+        _, _, page = await make_pages(replica.parts)["/metrics"]({})
         assert b"trimq_groups_subscribed_differently" in page
         assert next(line for line in page.splitlines() if b"subscribed_differently{" in line).endswith(b" 1")
         shown = await user.ask(RequestCode.GET_CONSUMER_CONNECTION_LIST, {"consumerGroup": "g"})

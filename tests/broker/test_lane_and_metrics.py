@@ -12,9 +12,13 @@ from trio.testing import MockClock
 from broker.histogram import Histogram
 from broker.log.in_flight import PutTimes
 from broker.server.http_status import make_pages
-from broker.server.metrics import Counters, Rates, counted, gauge, histogram, text_page
+from broker.server.metrics import Counters, Family, Rates, counted, gauge, histogram, text_lines
 from broker.server.worker_pool import Lane
 from tests.broker.support import open_local
+
+
+def text_page(labels: dict[str, str], families: list[Family]) -> str:
+    return "".join(text_lines(labels, families))
 
 
 @pytest.mark.trio
@@ -122,17 +126,17 @@ def test_a_histogram_counts_up_to_each_bound_that_bound_included() -> None:
 async def test_disk_commits_and_batches_are_measured_entry_by_entry(autojump_clock: MockClock) -> None:
     async with open_local() as (replica, user, _):
 
-        def measured() -> dict[str, float]:
-            page = make_pages(replica.parts)["/metrics"]()[2].decode()
+        async def measured() -> dict[str, float]:
+            page = (await make_pages(replica.parts)["/metrics"]({}))[2].decode()
             families = list(text_string_to_metric_families(page))  # as Prometheus reads it
             assert len({family.name for family in families}) == len(families)
             return {sample.name: sample.value for family in families for sample in family.samples}
 
-        before = measured()
+        before = await measured()
         for number in range(3):
             await user.send("T", b"%d" % number)
         await trio.sleep(1)
-        now = measured()
+        now = await measured()
         grown = {name: now[name] - before[name] for name in now if name.endswith(("_sum", "_count"))}
         assert grown["trimq_batch_messages_sum"] == 3
         assert grown["trimq_commit_seconds_count"] == grown["trimq_batch_messages_count"] == 3

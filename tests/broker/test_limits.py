@@ -183,7 +183,7 @@ def test_the_size_of_a_registration(more: int, monkeypatch: pytest.MonkeyPatch) 
 @pytest.mark.trio
 async def test_http_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http_status, "CONNECTIONS_MAX", 3)
-    page = http_status.StatusPage({"/livez": lambda: (200, "text/plain", b"ok")}, Access({}))
+    page = http_status.StatusPage({"/livez": http_status.alive}, Access({}))
     whole = b"GET /livez HTTP/1.1\r\nHost: b\r\n\r\n"
     async with trio.open_nursery() as nursery, AsyncExitStack() as opened:
         port = await nursery.start(partial(page.serve, TrioNetwork(), "127.0.0.1", 0))

@@ -87,7 +87,7 @@ async def test_limits_that_cannot_hold_or_come_from_anybody_are_refused(autojump
         for wrong in ("+reserve.time=0", "+reserve.bytes=0", "+reserve.bytes=much", "+reserve.time=-5h"):
             assert "allowed is" in (await limit(user, wrong)).remark
         assert "belongs to the system" in (await user.ask(Code.PURGE_TOPIC, {"topic": "SCHEDULE_TOPIC_XXXX"})).remark
-    async with open_local() as (_, stranger, _):
+    async with open_local(admin_allow=()) as (_, stranger, _):
         assert (await limit(stranger, "+reserve.time=-1")).code == 0
         assert "adminAllowFrom" in (await limit(stranger, "+reserve.time=1s")).remark
         assert "adminAllowFrom" in (await stranger.ask(Code.PURGE_TOPIC, {"topic": "T"})).remark

@@ -34,7 +34,7 @@ from broker.replication.membership import (
     encode_membership,
     member_of,
 )
-from broker.server.http_status import StatusPage
+from broker.server.http_status import StatusPage, alive
 from broker.store.dispatch import columns_of, walk_carefully
 from broker.store.entry import HEADER_BYTES, START, EntryKind, parse_entries, seal_entry
 from broker.store.errors import EntryDamaged, StoreRefused
@@ -505,7 +505,7 @@ async def _served(stream: Any) -> None:
 
 
 _GATEWAY = Gateway(_served)
-_PAGES = StatusPage({"/health": lambda: (200, "text/plain", b"well")}, Access({}, required=True))
+_PAGES = StatusPage({"/health": alive}, Access({}, required=True))
 
 
 def _gateway(data: bytes) -> object:
