@@ -588,6 +588,7 @@ class TimerProcessor(Feature):
             bodyBytes=len(record.body),
             rolled=int(found.get("TIMER_ROLL_TIMES", "0")),
             recallHandle=make_handle(real, self._config.broker_name, due, unique) if unique else "",
+            position=record.position,
         )
 
 

@@ -425,6 +425,7 @@ class TransactionProcessor(Feature):
 
     async def undecided(self, request: Request) -> bytes:
         """Code 9022: how many transactions are undecided, and the oldest of them."""
+        await self._replicator.barrier()
         open_halves = self._state.transactions.open
         oldest = []
         for offset, half in list(islice(open_halves.items(), LISTED_MAX)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -13,11 +14,17 @@ import trio
 from click.testing import CliRunner, Result
 
 import trimq
+from tests.broker.support import User
 from trimq.backup import archive, save
 from trimq.backup.archive import Chunk, read_chunks, resume, write_chunk
 from trimq.backup.restore import pair, restore
+from trimq.backup.waiting import Waiting
 from trimq.cli import main
 from trimq.errors import BadInput, BadRequest
+from trimq.message.properties import get
+from trimq.message.record import unpack_record
+from trimq.remoting.client import open_remoting_client
+from trimq.remoting.system import TrioNetwork
 
 Names = Callable[[str], str]
 STAMPS = {"MSG_REGION", "TRACE_ON", "CLUSTER"}
@@ -132,18 +139,71 @@ def test_an_interrupted_backup_goes_on_with_the_messages_of_its_beginning(
     assert "300 messages" in run("backup", tmp_path / "b", "--check").stdout
 
 
-def test_what_waits_for_its_time_is_not_saved_and_said_aloud(old: str, fresh: Names, tmp_path: Path) -> None:
+async def waiting(namesrv: str, broker: str, topic: str) -> set[tuple[object, ...]]:
+    """Body, id, queue, time and level of what waits; each once."""
+    async with trimq.connect(namesrv) as mq, mq.pull() as reader:
+        records = [unpack_record(raw) async for raw in Waiting(mq, broker).read(reader, [topic])]
+    names = (b"UNIQ_KEY", b"REAL_QID", b"TIMER_OUT_MS", b"DELAY")
+    found = {(bytes(each.body), *(get(each.properties, name) for name in names)) for each in records}
+    assert len(found) == len(records)
+    return found
+
+
+def test_delayed_messages_wait_on_after_a_restore_and_come_once(
+    old: str, new: str, fresh: Names, tmp_path: Path
+) -> None:
     topic = fresh("t")
 
-    async def main() -> None:
-        async with trimq.connect(old) as mq:
+    async def send() -> None:
+        async with trimq.connect(old) as mq, mq.producer() as producer:
             await mq.send(topic, b"now")
-            await mq.send(topic, b"later", delay=timedelta(hours=3))
+            await mq.send(topic, b"near", delay=timedelta(hours=3))
+            await mq.send(topic, b"far", delay=timedelta(hours=60))
+            await mq.send(topic, b"level", delay_level=18)
+            await mq.send(fresh("other"), b"not asked for", delay_level=18)
+            assert await producer.recall(await mq.send(topic, b"recalled", delay=timedelta(hours=1)))
+
+    trio.run(send)
+    before = trio.run(waiting, old, "old", topic)
+    assert {each[0] for each in before} == {b"near", b"far", b"level"}
+    assert "1 messages of 1 topics at old, 3 delayed ones" in run("backup", tmp_path, "-n", old, "-t", topic).stdout
+    # The time of one passes while it lies in the backup.
+    near = next(each for each in before if each[0] == b"near")
+    path = archive.delayed_file(tmp_path, "old")
+    (chunk,) = read_chunks(path)
+    with path.open("wb") as file:
+        write_chunk(file, replace(chunk, records=chunk.records.replace(near[3], b"1000000000000")))
+    for _ in range(2):
+        assert "3 delayed ones" in run("restore", tmp_path, "-n", new).stdout
+        assert trio.run(waiting, new, "new", topic) == before - {near}
+        queues = trio.run(everything, new, topic, []).values()
+        assert sorted(message[1] for queue in queues for message in queue) == [b"near", b"now"]
+
+
+def test_an_open_transaction_is_said_aloud(new: str, tmp_path: Path) -> None:
+    async def main() -> None:
+        async with trimq.connect(new) as mq, open_remoting_client(TrioNetwork()) as client:
+            user = User(client, (await mq.admin.cluster()).groups[0].addresses[0])
+            assert (await user.send("T", b"x", props={"TRAN_MSG": "true", "PGROUP": "p"}, sys_flag=4)).code == 0
 
     trio.run(main)
-    result = run("backup", tmp_path / "b", "-n", old, "-t", topic)
-    assert "1 messages of 1 topics" in result.stdout
-    assert "not in it: 1 messages that wait for their time" in result.stderr
+    assert "not in it: up to 1 messages of undecided transactions" in run("backup", tmp_path, "-n", new).stderr
+
+
+def test_limits_come_along_and_a_missing_file_is_noticed_first(
+    old: str, new: str, fresh: Names, tmp_path: Path
+) -> None:
+    topic = fresh("t")
+    trio.run(fill, old, topic, fresh("g"), 60)
+    run("admin", "topicRetention", "-t", topic, "--age", "5h", "-n", old)
+    run("backup", tmp_path, "-n", old, "-t", topic)
+    path = tmp_path / "messages" / "old" / topic / "1.trimq"
+    away = path.rename(tmp_path / "away")
+    assert "has 0 messages of 20" in run("restore", tmp_path, "-n", new, status=1).stderr
+    assert topic not in run("admin", "topicList", "-n", new).stdout
+    away.rename(path)
+    run("restore", tmp_path, "-n", new)
+    assert "5h" in run("admin", "topicRetention", "-t", topic, "-n", new).stdout
 
 
 def test_a_damaged_byte_is_noticed_and_half_a_chunk_is_fetched_again(tmp_path: Path) -> None:

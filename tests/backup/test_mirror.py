@@ -66,13 +66,27 @@ def test_a_cluster_is_followed_while_producers_and_consumers_run(
     trio.run(main)
     result = run("mirror", tmp_path / "m", "--from", old, "-n", new, "-t", topic, "--until-quiet", "2")
     assert "switch now" in result.stdout
-    assert "0 to come" in result.stderr
+    assert " 0 to come" in result.stderr
     before = trio.run(everything_up_to, old, topic, [group, late])
     assert before == trio.run(everything_up_to, new, topic, [group, late])
     assert sum(len(queue) for key, queue in before.items() if isinstance(key, int)) == 300 + len(sent)
     assert len(done) == 200
     trio.run(consume, new, lambda: len(done) == 300 + len(sent))
     assert done >= set(sent)
+
+
+def test_what_the_source_deleted_before_it_was_copied_is_said_aloud(
+    old: str, new: str, fresh: Names, tmp_path: Path
+) -> None:
+    topic = fresh("t")
+    command = ("mirror", tmp_path / "m", "--from", old, "-n", new, "-t", topic, "--until-quiet", "1", "--json")
+    trio.run(fill, old, topic, fresh("g"), 60)
+    run(*command)
+    run("admin", "sendMessage", "-t", topic, "-p", "x", "-n", old)
+    run("admin", "purgeTopic", "-t", topic, "--yes", "-n", old)
+    result = run(*command, status=1)
+    assert "1 messages expired at the source" in result.stderr
+    assert '"behind": 0' in result.stdout, "also in queues that had nothing new"
 
 
 def test_a_copy_that_got_no_answer_says_that_it_can_go_on(old: str, fresh: Names) -> None:

@@ -3,6 +3,7 @@
 Everything goes through the client library, so each side may be trimq or Apache's RocketMQ.
 
 - `cluster`: what a cluster has beside its messages, read and made,
+- `waiting`: messages that are in no queue yet,
 - `archive`: the files of a backup,
 - `save`: a cluster into files,
 - `restore`: files into an empty cluster,

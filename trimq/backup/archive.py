@@ -12,7 +12,8 @@ content:
 | n | the records, as brokers store them (`trimq.message.record`) |
 
 So an interrupted run goes on at the last whole chunk, and a damaged byte is noticed. `backup.json` is written when the
-backup begins, and again with `finished` when every queue has reached its end.
+backup begins, and again with `finished` when every queue has reached its end. Delayed messages have a file of such
+chunks for each broker, which is whole before there is a `backup.json`.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ import msgspec
 from trimq.backup.cluster import Broker, Span
 from trimq.errors import BadInput, BadRequest
 
-__all__ = ["Chunk", "Manifest", "load", "queue_file", "read_chunks", "resume", "store", "write_chunk"]
+__all__ = ["Chunk", "Manifest", "delayed_file", "load", "queue_file", "read_chunks", "resume", "store", "write_chunk"]
 
-FORMAT = 1
+FORMAT = 2
+"""Format 1 has no delayed messages."""
 _HEAD = Struct(">4sIIIqq")
 _CRC = Struct(">I")
 _MAGIC = b"TQB1"
@@ -54,7 +56,11 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     brokers: dict[str, Broker]
     queues: list[Span]
     waiting: int = 0
-    """Messages that waited for their time or for a decision; they are not in the backup."""
+    """Messages that waited for their time and are not in the backup."""
+    undecided: int = 0
+    """Open transactions; they are not in it either."""
+    delayed: dict[str, int] = {}
+    """Broker → messages that waited for their time and are in it."""
     expired: dict[str, int] = {}
     """Queue → messages that retention took before they were read."""
 
@@ -83,24 +89,30 @@ def load(folder: Path) -> Manifest | None:
         found = msgspec.json.decode(raw, type=Manifest)
     except msgspec.DecodeError as error:
         raise BadInput(f"{folder / 'backup.json'} cannot be read: {error}", advice=DAMAGED) from None
-    if found.format != FORMAT:
+    if found.format > FORMAT:
         raise BadInput(f"{folder} has format {found.format}, this version reads {FORMAT}", advice="take a newer trimq")
     return found
 
 
 def store(folder: Path, manifest: Manifest) -> None:
-    """Durable when it returns; never half of it."""
+    """Durable when it returns; never half of it, and never before the files that it speaks of."""
+    for each in folder.rglob("*"):
+        _sync(each)
     path = folder / "backup.json.new"
     with path.open("wb") as file:
         file.write(msgspec.json.format(msgspec.json.encode(manifest), indent=1))
         file.flush()
         os.fsync(file.fileno())
     path.replace(folder / "backup.json")
-    directory = os.open(folder, os.O_RDONLY)
+    _sync(folder)
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(directory)
+        os.fsync(descriptor)
     finally:
-        os.close(directory)
+        os.close(descriptor)
 
 
 def queue_file(folder: Path, span: Span) -> Path:
@@ -109,6 +121,11 @@ def queue_file(folder: Path, span: Span) -> Path:
     if set(parts) & {"", ".", ".."}:
         raise BadRequest(f"{span.topic!r} at {span.broker!r} is no name of a topic and a broker")
     return folder.joinpath("messages", *parts, f"{span.queue}.trimq")
+
+
+def delayed_file(folder: Path, broker: str) -> Path:
+    """Where the messages stand that waited for their time at a broker."""
+    return folder / "delayed" / f"{quote(broker, safe='')}.trimq"
 
 
 def write_chunk(file: BinaryIO, chunk: Chunk) -> None:

@@ -7,6 +7,7 @@ A broker name has topics, groups and offsets of its own, so they are kept by bro
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -16,21 +17,34 @@ import trimq
 from trimq.client.connection import Instance, refusal
 from trimq.client.timing import side_by_side
 from trimq.message.names import group_of_retry, is_reserved, is_system_group, is_system_topic
-from trimq.wire.body import fastjson
 from trimq.wire.body.base import Body, decode_body, encode_body
-from trimq.wire.body.route import KVTable, TopicList
+from trimq.wire.body.route import TopicList
 from trimq.wire.body.stats import TopicStatsTable, read_consume_stats_list
-from trimq.wire.body.topic_config import TimerList, TopicConfig, TopicConfigTable
+from trimq.wire.body.topic_config import KEEP_BYTES, KEEP_TIME, TopicConfig, TopicConfigTable
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import CreateTopicHeader
-from trimq.wire.headers.transaction import ListTimersHeader
 
-__all__ = ["Broker", "Span", "belongs_to", "define", "look", "set_offsets", "set_permission", "spans", "waiting"]
+__all__ = [
+    "AT_ONCE",
+    "Broker",
+    "Span",
+    "ask",
+    "belongs_to",
+    "define",
+    "is_ours",
+    "look",
+    "restrict",
+    "set_offsets",
+    "spans",
+]
+
+log = logging.getLogger(__name__)
 
 AT_ONCE = 32
 """Requests under way at a time."""
 WRITABLE = 6
+_LIMITS = (KEEP_TIME, KEEP_BYTES)
 
 
 class Broker(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,19 +78,6 @@ class Span(msgspec.Struct, frozen=True, order=True):
 
 class _Groups(Body, frozen=True, kw_only=True):
     subscriptionGroupTable: dict[str, dict[str, Any]] = {}  # Any: as above
-
-
-class _Delivered(Body, frozen=True, kw_only=True):
-    offsetTable: dict[int, int] = {}
-    """Delay level → messages delivered."""
-
-
-class _Timer(Body, frozen=True, kw_only=True):
-    count: int = 0
-
-
-class _Timers(Body, frozen=True, kw_only=True):
-    timingCount: dict[str, _Timer] = {}
 
 
 async def look(mq: trimq.Client, only: Collection[str] = ()) -> dict[str, Broker]:
@@ -126,11 +127,22 @@ def belongs_to(topic: str, only: Collection[str]) -> bool:
     return not only or topic in only
 
 
-async def _ask(instance: Instance, broker: str, code: RequestCode, body: bytes = b"", **ext: str) -> bytes:
-    answer = await instance.call(broker, Command(code=code, ext=ext, body=body))
+async def ask(instance: Instance, broker: str, command: Command) -> Command:
+    """The answer of a broker's leader. Raises its refusal."""
+    answer = await instance.call(broker, command)
     if answer.code != ResponseCode.SUCCESS:
         raise refusal(answer, broker)
-    return answer.body
+    return answer
+
+
+async def _ask(instance: Instance, broker: str, code: RequestCode, body: bytes = b"", **ext: str) -> bytes:
+    return (await ask(instance, broker, Command(code=code, ext=ext, body=body))).body
+
+
+async def is_ours(mq: trimq.Client, broker: str) -> bool:
+    """Whether a broker is trimq."""
+    answer = await mq.instance.call(broker, Command(code=RequestCode.GROUP_STATUS))
+    return answer.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED
 
 
 async def spans(mq: trimq.Client, brokers: Mapping[str, Broker]) -> list[Span]:
@@ -146,31 +158,8 @@ async def spans(mq: trimq.Client, brokers: Mapping[str, Broker]) -> list[Span]:
     return sorted(span for found in await side_by_side(one, places, most=AT_ONCE) for span in found)
 
 
-async def waiting(mq: trimq.Client, brokers: Mapping[str, Broker]) -> int:
-    """Messages that wait for their time. They are in no queue that can be read, so a copy does not have them."""
-    return sum([await _waiting_at(mq.instance, name) for name in brokers])
-
-
-async def _waiting_at(instance: Instance, broker: str) -> int:
-    ours = await instance.call(broker, Command(code=RequestCode.LIST_TIMERS, ext=ListTimersHeader(max_num=1).to_ext()))
-    if ours.code == ResponseCode.SUCCESS:
-        figures = KVTable.from_json(await _ask(instance, broker, RequestCode.GET_BROKER_RUNTIME_INFO)).table
-        levels = [value.split(",") for key, value in figures.items() if key.startswith("scheduleMessageOffset_")]
-        return TimerList.from_json(ours.body).waiting + sum(int(end) - int(done) for done, end in levels)
-    table = fastjson.parse(await _ask(instance, broker, RequestCode.GET_ALL_DELAY_OFFSET))
-    delivered = msgspec.convert(table, _Delivered, strict=False).offsetTable
-    stats = TopicStatsTable.from_json(
-        await _ask(instance, broker, RequestCode.GET_TOPIC_STATS_INFO, topic="SCHEDULE_TOPIC_XXXX")
-    )
-    count = sum(max(0, at.maxOffset - delivered.get(mq.queueId + 1, 0)) for mq, at in stats.offsetTable.items())
-    timers = await instance.call(broker, Command(code=RequestCode.GET_TIMER_METRICS))  # known from 5.0 on
-    if timers.code == ResponseCode.SUCCESS:
-        count += sum(each.count for each in decode_body(timers.body, _Timers).timingCount.values())
-    return count
-
-
 async def define(mq: trimq.Client, name: str, broker: Broker) -> None:
-    """Make the topics and consumer groups that a broker does not have; topics can be written until `set_permission`."""
+    """Make the topics and consumer groups that a broker does not have; topics can be written until `restrict`."""
     instance = mq.instance
     table = TopicConfigTable.from_json(await _ask(instance, name, RequestCode.GET_ALL_TOPIC_CONFIG)).topicConfigTable
 
@@ -194,14 +183,19 @@ async def define(mq: trimq.Client, name: str, broker: Broker) -> None:
     await side_by_side(group, new, most=AT_ONCE)
 
 
-async def set_permission(mq: trimq.Client, name: str, broker: Broker) -> None:
-    """Give topics that may not be read or written the permission that they had."""
+async def restrict(mq: trimq.Client, name: str, broker: Broker) -> None:
+    """Give topics the permission and the limits that they had, which would have been in the way of the copy."""
     for config in broker.topics.values():
-        if config.perm != WRITABLE:
-            await _put_topic(mq.instance, name, config, config.perm)
+        limited = any(config.attributes.get(key, "-1") != "-1" for key in _LIMITS)
+        if limited and not await is_ours(mq, name):
+            log.warning("%s is no trimq broker: %s has no limits of its own there", name, config.topicName)
+            limited = False
+        if config.perm != WRITABLE or limited:
+            await _put_topic(mq.instance, name, config, config.perm, limited=limited)
 
 
-async def _put_topic(instance: Instance, broker: str, config: TopicConfig, perm: int) -> None:
+async def _put_topic(instance: Instance, broker: str, config: TopicConfig, perm: int, *, limited: bool = False) -> None:
+    attributes = {key: value for key, value in config.attributes.items() if limited or key not in _LIMITS}
     header = CreateTopicHeader(
         topic=config.topicName,
         read_queue_nums=config.readQueueNums,
@@ -210,7 +204,7 @@ async def _put_topic(instance: Instance, broker: str, config: TopicConfig, perm:
         topic_filter_type=config.topicFilterType,
         topic_sys_flag=config.topicSysFlag,
         order=config.order,
-        attributes=",".join(f"+{key}={value}" for key, value in sorted(config.attributes.items())),
+        attributes=",".join(f"+{key}={value}" for key, value in sorted(attributes.items())),
     )
     await _ask(instance, broker, RequestCode.UPDATE_AND_CREATE_TOPIC, b"", **header.to_ext())
 

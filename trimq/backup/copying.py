@@ -7,6 +7,8 @@ what is found there is compared with what should be.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
 
 import anyio
 
@@ -15,11 +17,11 @@ from trimq.client.options import ProducerOptions
 from trimq.errors import BadRequest, NotStored, SendUnknown, TrimqError
 from trimq.message.compression import decompress
 from trimq.message.ids import offset_message_id
-from trimq.message.properties import DELAYS, MARKS, get
-from trimq.message.record import Record
+from trimq.message.properties import DELAYS, MARKS, append, get
+from trimq.message.record import Record, unpack_records
 from trimq.message.sysflag import COMPRESSED
 
-__all__ = ["OPTIONS", "Copy", "contents", "unique_id"]
+__all__ = ["OPTIONS", "Copy", "contents", "ids_from", "unique_id"]
 
 OPTIONS = ProducerOptions("TRIMQ_COPY", max_in_flight=8192)
 """Of the producer that sends them."""
@@ -42,6 +44,15 @@ def contents(record: Record) -> tuple[bytes, bytes, int]:
     return body, b"\x02".join(own), record.flag
 
 
+def _postponed(message: trimq.Message, properties: bytes, record: Record) -> tuple[trimq.Message, bytes]:
+    """A timed message keeps its time; one with a delay level waits for that level anew."""
+    if due := get(record.properties, b"TIMER_OUT_MS"):
+        at = datetime.fromtimestamp(int(due) / 1000, UTC)
+        return replace(message, at=at), append(properties, b"TIMER_DELIVER_MS", due)
+    level = record.queue_id + 1
+    return replace(message, delay_level=level), append(properties, b"DELAY", b"%d" % level)
+
+
 class Copy:
     """The way into one queue."""
 
@@ -49,8 +60,8 @@ class Copy:
         self._producer = producer
         self.queue = queue
 
-    async def put(self, records: Sequence[Record]) -> list[int]:
-        """Store them and return their offsets.
+    async def put(self, records: Sequence[Record], *, delayed: bool = False) -> list[int]:
+        """Store them and return their offsets; `delayed`: they have not been delivered yet, and wait there too.
 
         Raises `BadRequest` for the first that was refused, `SendUnknown` when the time was over before all were taken.
         """
@@ -58,6 +69,8 @@ class Copy:
         for record in records:
             body, properties, flag = contents(record)
             message = trimq.Message(topic=self.queue.topic, body=body, flag=flag, id=unique_id(record))
+            if delayed:
+                message, properties = _postponed(message, properties, record)
             messages.append((message, properties.decode("utf-8", "replace"), self.queue))
         sent: list[trimq.Receipt | TrimqError] = [SendUnknown("no answer before the deadline")] * len(records)
         with anyio.move_on_after(PATIENCE_S):
@@ -75,3 +88,17 @@ class Copy:
                     advice="see the reason; delete the topic there before you begin again",
                 ) from receipt
         return [receipt.offset for receipt in sent if isinstance(receipt, trimq.Receipt)]
+
+
+async def ids_from(there: trimq.PullConsumer, target: trimq.Queue, at: int) -> dict[str, list[int]]:
+    """What the destination has from an offset on: unique id → offsets."""
+    found: dict[str, list[int]] = {}
+    _, end = await there.bounds(target)
+    while at < end:
+        got = await there.read_stored(target, at, max=4096, wait=0)
+        for record in unpack_records(got.body, check_body=False):
+            found.setdefault(unique_id(record), []).append(record.queue_offset)
+        if got.next_offset <= at:
+            break
+        at = got.next_offset
+    return found

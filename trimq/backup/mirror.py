@@ -23,11 +23,12 @@ import anyio.to_thread
 import msgspec
 
 import trimq
-from trimq.backup.cluster import Broker, Span, define, look, set_offsets, set_permission, spans, waiting
-from trimq.backup.copying import OPTIONS, Copy, unique_id
+from trimq.backup.cluster import Broker, Span, define, look, restrict, set_offsets, spans
+from trimq.backup.copying import OPTIONS, Copy, ids_from, unique_id
 from trimq.backup.restore import pair
+from trimq.backup.waiting import Waiting
 from trimq.client.producer import Producer, open_producer
-from trimq.errors import BadInput, BadRequest, TrimqError
+from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
 from trimq.message.record import Record, unpack_records
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -83,6 +84,9 @@ class Tracks(msgspec.Struct, kw_only=True):
     """The file."""
 
     queues: dict[str, Track] = {}
+    moved: set[str] = set()
+    """Groups that have had members at the destination: where they stand is their own business now."""
+    expired: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +101,12 @@ class Mirrored:
     """Consumer groups that were put where they stand at the source."""
     waiting: int
     """Messages that wait for their time at the source: they are copied when they are delivered there."""
+    undecided: int
+    """Open transactions at the source: they are copied when they are committed there."""
+    expired: int
+    """Messages that the source deleted before they were copied, in all runs."""
+    trouble: str
+    """Why the source is not being read just now."""
 
 
 class Mirror:
@@ -117,18 +127,27 @@ class Mirror:
         self._brokers = brokers
         self._pairs: dict[str, str] = {}
         self._tracks = Tracks()
-        self._behind: dict[trimq.Queue, int] = {}
+        self._queues: list[Span] = []
+        self._followed: set[trimq.Queue] = set()
+        self._troubles: dict[trimq.Queue | None, str] = {}
         self._copied = 0
         self._groups: set[str] = set()
-        self._moved: set[str] = set()
-        """Groups that have had members at the destination: where they stand is their own business now."""
-        self._waiting = 0
+        self._waiting = self._undecided = 0
         self._last_news = 0.0
         self._saving = anyio.Lock()
 
     @property
     def stands(self) -> Mirrored:
-        return Mirrored(self._copied, sum(self._behind.values()), len(self._groups), self._waiting)
+        tracks = [(self._tracks.queues.get(str(span.place)), span) for span in self._queues]
+        return Mirrored(
+            copied=self._copied,
+            behind=sum(span.count if track is None else max(0, span.end - track.source) for track, span in tracks),
+            groups=len(self._groups),
+            waiting=self._waiting,
+            undecided=self._undecided,
+            expired=self._tracks.expired,
+            trouble=next(iter(self._troubles.values()), ""),
+        )
 
     async def run(self, tell: Callable[[Mirrored], None], quiet_s: float | None = None) -> Mirrored:
         """`tell` hears every few seconds how it stands; `quiet_s`: end when nothing has come for so long."""
@@ -143,14 +162,11 @@ class Mirror:
             ):
                 tasks.start_soon(self._keep_notes)
                 while True:
-                    brokers = await self._look(reader, there, producer, tasks)
-                    tell(self.stands)
+                    await self._look(reader, there, producer, tasks)
                     quiet = anyio.current_time() - self._last_news
-                    if quiet_s is not None and quiet >= quiet_s and await self._is_whole():
-                        await self._take_over(await look(self._source, self._topics))
-                        for name, broker in brokers.items():
-                            await set_permission(self._target, self._pairs[name], broker)
+                    if quiet_s is not None and quiet >= quiet_s and await self._finish():
                         tasks.cancel_scope.cancel()
+                    tell(self.stands)
                     await anyio.sleep(LOOK_S if quiet_s is None else min(LOOK_S, quiet_s))
         finally:
             with anyio.CancelScope(shield=True):  # waits for the disk only
@@ -159,34 +175,49 @@ class Mirror:
 
     async def _look(
         self, reader: trimq.PullConsumer, there: trimq.PullConsumer, producer: Producer, tasks: anyio.abc.TaskGroup
-    ) -> Mapping[str, Broker]:
+    ) -> None:
         """Make what is new at the source, follow its queues, and put consumer groups where they stand."""
         try:
-            brokers = await look(self._source, self._topics)
-            queues = await spans(self._source, brokers)
-            self._waiting = await waiting(self._source, brokers)
-        except TrimqError:
+            brokers, queues = await self._survey()
+        except TrimqError as error:
             if not self._pairs:
                 raise
-            return {}  # the source is busy with a failover
+            self._troubles[None] = str(error)  # mostly a failover
+            return
+        self._troubles.pop(None, None)
         if not self._pairs.keys() >= brokers.keys():
             names = [group.name for group in (await self._target.admin.cluster()).groups]
             self._pairs = pair(sorted(brokers), names, self._brokers)
-        new = [span for span in queues if span.place not in self._behind]
+        new = [span for span in queues if span.place not in self._followed]
         if new:
             for name, broker in brokers.items():
                 await define(self._target, self._pairs[name], broker)
         for span in new:
-            self._behind[span.place] = span.count
+            self._followed.add(span.place)
             tasks.start_soon(self._follow, reader, there, producer, span)
         await self._take_over(brokers)
-        return brokers
 
-    async def _is_whole(self) -> bool:
-        """Whether every message that the source has now is copied."""
-        queues = await spans(self._source, await look(self._source, self._topics))
-        tracks = [(self._tracks.queues.get(str(span.place)), span) for span in queues]
-        return all(track is not None and track.source >= span.end for track, span in tracks)
+    async def _survey(self) -> tuple[Mapping[str, Broker], list[Span]]:
+        """What the source has now; in the order in which messages move, so that none passes unseen."""
+        brokers = await look(self._source, self._topics)
+        if gone := sorted(self._pairs.keys() - brokers.keys()):
+            raise NoRoute(f"{', '.join(gone)} of the source is not registered any more", advice="start it again")
+        waiting = [Waiting(self._source, name) for name in brokers]
+        self._undecided = sum([await each.undecided() for each in waiting])
+        self._waiting = sum([await each.count() for each in waiting])
+        queues = await spans(self._source, brokers)
+        self._queues = queues
+        return brokers, queues
+
+    async def _finish(self) -> bool:
+        """Hand groups and topics over if every message that the source has now is copied."""
+        brokers, queues = await self._survey()
+        if self.stands.behind or any(str(span.place) not in self._tracks.queues for span in queues):
+            return False
+        await self._take_over(brokers)
+        for name, broker in brokers.items():
+            await restrict(self._target, self._pairs[name], broker)
+        return True
 
     async def _follow(
         self, reader: trimq.PullConsumer, there: trimq.PullConsumer, producer: Producer, span: Span
@@ -205,20 +236,27 @@ class Mirror:
             track = self._tracks.queues[str(span.place)] = Track(source=span.first, target=0)
             await self._save()
         else:
-            arrived = await _ids(there, target, track.target)
+            arrived = await ids_from(there, target, track.target)
         while True:
             try:
                 got = await reader.read_stored(span.place, track.source, max=READ_MAX, wait=HOLD_S)
-            except TrimqError:
+            except TrimqError as error:
+                self._troubles[span.place] = f"{span.place}: {error}"
                 await anyio.sleep(PAUSE_S)
                 continue
-            self._behind[span.place] = max(0, got.end_offset - track.source)
+            self._troubles.pop(span.place, None)
+            if got.next_offset < track.source:
+                raise BadInput(
+                    f"{span.place} ends at {got.end_offset}, though it was copied up to {track.source}",
+                    advice="if the topic was made anew at the source, mirror it with another FILE into an empty one",
+                )
             if got.next_offset == track.source:
                 continue
             records = await anyio.to_thread.run_sync(unpack_records, got.body)
-            track.note(await _copied(copy, records, arrived), got.next_offset)
+            copied = await _copied(copy, records, arrived)
+            self._tracks.expired += got.next_offset - track.source - len(records)
+            track.note(copied, got.next_offset)
             self._copied += len(records)
-            self._behind[span.place] = max(0, got.end_offset - track.source)
             self._last_news = anyio.current_time()
 
     async def _take_over(self, brokers: Mapping[str, Broker]) -> None:
@@ -226,8 +264,8 @@ class Mirror:
         offsets: dict[tuple[str, trimq.Queue], int] = {}
         for name, broker in brokers.items():
             for group, topics in broker.offsets.items():
-                if group in self._moved or await self._has_members(group, self._pairs[name]):
-                    self._moved.add(group)
+                if group in self._tracks.moved or await self._has_members(group, self._pairs[name]):
+                    self._tracks.moved.add(group)
                     continue
                 for topic, queues in topics.items():
                     for number, offset in queues.items():
@@ -269,20 +307,6 @@ class Mirror:
             file.flush()
             os.fsync(file.fileno())
         new.replace(self._file)
-
-
-async def _ids(there: trimq.PullConsumer, target: trimq.Queue, at: int) -> dict[str, list[int]]:
-    """What the destination has from an offset on: unique id → offsets."""
-    found: dict[str, list[int]] = {}
-    _, end = await there.bounds(target)
-    while at < end:
-        got = await there.read_stored(target, at, max=READ_MAX, wait=0)
-        for record in unpack_records(got.body, check_body=False):
-            found.setdefault(unique_id(record), []).append(record.queue_offset)
-        if got.next_offset <= at:
-            break
-        at = got.next_offset
-    return found
 
 
 async def _copied(copy: Copy, records: Sequence[Record], arrived: dict[str, list[int]]) -> list[tuple[int, int]]:

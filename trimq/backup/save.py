@@ -1,13 +1,13 @@
 """A cluster into files, while it runs.
 
-The cut: where every consumer group stands is read first, then how far every queue goes. So each offset lies within what
-is saved, and a group that goes on after a restore misses nothing; what it consumed in between it gets again.
+The cut: where every consumer group stands is read first, then what waits for its time, then how far every queue goes.
+So each offset lies within what is saved, and a group that goes on after a restore misses nothing; what it consumed in
+between it gets again. A message that came due in between is saved twice rather than not at all.
 """
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -19,8 +19,19 @@ import anyio.to_thread
 import msgspec
 
 import trimq
-from trimq.backup.archive import Chunk, Manifest, load, queue_file, read_chunks, resume, store, write_chunk
-from trimq.backup.cluster import Span, look, spans, waiting
+from trimq.backup.archive import (
+    Chunk,
+    Manifest,
+    delayed_file,
+    load,
+    queue_file,
+    read_chunks,
+    resume,
+    store,
+    write_chunk,
+)
+from trimq.backup.cluster import Span, belongs_to, look, spans
+from trimq.backup.waiting import Waiting
 from trimq.client.timing import side_by_side
 from trimq.errors import BadInput, BadRequest, NoRoute
 from trimq.message.record import iter_records
@@ -30,6 +41,7 @@ __all__ = ["Saved", "check", "save"]
 QUEUES_AT_ONCE = 8
 READ_MAX = 4096
 """Messages asked for at a time; brokers give as many as they like."""
+CHUNK_BYTES = 1 << 20
 Moved = Callable[[int], None]
 
 
@@ -38,6 +50,7 @@ class Saved:
     """What a backup holds."""
 
     begun: str
+    brokers: list[str]
     topics: int
     groups: int
     messages: int
@@ -47,6 +60,10 @@ class Saved:
     """Messages that retention took before they were read."""
     waiting: int
     """Messages that waited for their time: not in the backup."""
+    delayed: int
+    """Those that are in it, beside `messages`."""
+    undecided: int
+    """Open transactions: not in the backup."""
 
 
 async def save(
@@ -59,7 +76,7 @@ async def save(
     manifest = _begun(folder)
     again = manifest is not None
     if manifest is None:
-        manifest = await _cut(mq, topics)
+        manifest = await _cut(mq, folder, topics)
         store(folder, manifest)
     elif manifest.finished:
         raise BadRequest(f"{folder} holds the backup of {manifest.begun}", advice="name another folder for a new one")
@@ -78,25 +95,51 @@ async def save(
 
 
 def _begun(folder: Path) -> Manifest | None:
-    """The backup that was begun in this folder; None: it is empty now, whatever it was."""
+    """The backup that was begun in this folder; None: it holds nothing, or a cut that was interrupted."""
     folder.mkdir(parents=True, exist_ok=True)
     manifest = load(folder)
-    if manifest is None and any(folder.iterdir()):
+    of_a_cut = {folder / "backup.json.new", folder / "delayed", *folder.glob("delayed/*.trimq")}
+    if manifest is None and any(each not in of_a_cut for each in folder.rglob("*")):
         raise BadRequest(f"{folder} holds other files", advice="name an empty folder, or one that does not exist")
     return manifest
 
 
-async def _cut(mq: trimq.Client, topics: Sequence[str]) -> Manifest:
+async def _cut(mq: trimq.Client, folder: Path, topics: Sequence[str]) -> Manifest:
     brokers = await look(mq, topics)
     if missing := [topic for topic in topics if not any(topic in broker.topics for broker in brokers.values())]:
         raise NoRoute(f"no broker has a topic {', '.join(missing)}", advice="trimq admin topicList shows all")
+    waiting = {name: Waiting(mq, name) for name in brokers}
+    undecided = sum([await each.undecided() for each in waiting.values()])
+    async with mq.pull() as reader:
+        delayed = {
+            name: await _save_delayed(each.read(reader, brokers[name].topics), folder, name)
+            for name, each in waiting.items()
+        }
     return Manifest(
         begun=datetime.now(UTC).isoformat(timespec="seconds"),
         only=sorted(topics),
         brokers=brokers,
         queues=await spans(mq, brokers),
-        waiting=await waiting(mq, brokers),
+        waiting=sum(each.unread for each in waiting.values()),
+        undecided=undecided,
+        delayed=delayed,
     )
+
+
+async def _save_delayed(records: AsyncIterator[bytes], folder: Path, broker: str) -> int:
+    path = delayed_file(folder, broker)
+    path.parent.mkdir(exist_ok=True)
+    written = count = 0
+    held = bytearray()
+    with path.open("wb") as file:
+        async for record in records:
+            held += record
+            count += 1
+            if len(held) >= CHUNK_BYTES:
+                write_chunk(file, Chunk(written, count, count - written, bytes(held)))
+                written, held = count, bytearray()
+        write_chunk(file, Chunk(written, count, count - written, bytes(held)))
+    return count
 
 
 async def _save_queue(reader: trimq.PullConsumer, folder: Path, moved: Moved, span: Span) -> int:
@@ -117,7 +160,6 @@ async def _save_queue(reader: trimq.PullConsumer, folder: Path, moved: Moved, sp
             moved(count)
             there += count
             at = got.next_offset
-        await anyio.to_thread.run_sync(os.fsync, file.fileno())
     return span.count - there
 
 
@@ -133,33 +175,39 @@ def _keep(file: BinaryIO, records: bytes, first: int, following: int, end: int) 
     return count
 
 
-def check(folder: Path, moved: Moved) -> Saved:
-    """Read every file of a finished backup and compare it with what there should be. Raises `BadInput`."""
+def check(folder: Path, moved: Moved, topics: Sequence[str] = ()) -> Saved:
+    """Compare the files of a finished backup, or of these topics, with what there should be. Raises `BadInput`."""
     manifest = load(folder)
     if manifest is None:
         raise BadRequest(f"there is no backup in {folder}", advice="name the folder that holds a backup.json")
     if not manifest.finished:
         raise BadRequest(f"the backup in {folder} was not finished", advice="the same trimq backup goes on with it")
     size = (folder / "backup.json").stat().st_size
-    for span in manifest.queues:
-        path = queue_file(folder, span)
-        found, at = 0, span.first
+    files = [
+        (queue_file(folder, span), span.first, span.count - manifest.expired.get(str(span.place), 0))
+        for span in manifest.queues
+        if span.count and belongs_to(span.topic, topics)
+    ] + [(delayed_file(folder, name), 0, count) for name, count in manifest.delayed.items() if count]
+    for path, first, wanted in files:
+        found, at = 0, first
         for chunk in read_chunks(path):
             if chunk.first != at:
                 raise BadInput(f"{path}: after offset {at} comes {chunk.first}", advice="take the backup again")
             at = chunk.next
             found += chunk.messages
             moved(chunk.messages)
-        wanted = span.count - manifest.expired.get(str(span.place), 0)
         if found != wanted:
             raise BadInput(f"{path} has {found} messages of {wanted}", advice="take the backup again")
-        size += path.stat().st_size if span.count else 0
+        size += path.stat().st_size
     return Saved(
         begun=manifest.begun,
+        brokers=sorted(manifest.brokers),
         topics=len({topic for broker in manifest.brokers.values() for topic in broker.topics}),
         groups=len({group for broker in manifest.brokers.values() for group in broker.groups}),
         messages=manifest.messages,
         bytes=size,
         expired=sum(manifest.expired.values()),
         waiting=manifest.waiting,
+        delayed=sum(manifest.delayed.values()),
+        undecided=manifest.undecided,
     )

@@ -62,11 +62,11 @@ def backup(folder: Path, namesrv: str, topics: tuple[str, ...], only_check: bool
             print_json({**asdict(saved), "seconds": round(seconds, 2)})
         else:
             click.echo(
-                f"{saved.messages:,} messages of {saved.topics} topics, and where {saved.groups} consumer groups stood"
+                f"{saved.messages:,} messages of {saved.topics} topics at {', '.join(saved.brokers)},"
+                f" {saved.delayed:,} delayed ones, and where {saved.groups} consumer groups stood"
                 f" at {saved.begun}, are whole: {saved.bytes / 1e6:,.1f} MB, {seconds:.1f} s"
             )
-        if saved.waiting:
-            click.echo(f"not in it: {saved.waiting:,} messages that wait for their time", err=True)
+        _left_out("not in it", saved.waiting, saved.undecided, topics)
         if saved.expired:
             fail(f"{saved.expired:,} messages expired before they were read: keep more, or save more often")
 
@@ -102,13 +102,14 @@ async def _restore(folder: Path, namesrv: str, topics: tuple[str, ...], brokers:
                 mq, folder, topics, brokers, lambda total: bars.enter_context(progress("restoring", total))
             )
     seconds = trio.current_time() - begun
+    _left_out("not restored", done.waiting, done.undecided, topics)
     if as_json:
         print_json({**asdict(done), "seconds": round(seconds, 2)})
         return
     before = f" ({done.before:,} were there)" if done.before else ""
     click.echo(
-        f"{done.messages:,} messages{before} of {done.topics} topics, and {done.groups} consumer groups where they"
-        f" stood: {seconds:.1f} s"
+        f"{done.messages:,} messages{before} of {done.topics} topics, {done.delayed:,} delayed ones,"
+        f" and {done.groups} consumer groups where they stood: {seconds:.1f} s"
     )
 
 
@@ -159,6 +160,8 @@ async def _mirror(
 
     def tell(now: Mirrored) -> None:
         click.echo(f"{now.copied:,} messages copied, {now.behind:,} to come, {now.groups} consumer groups", err=True)
+        if now.trouble:
+            click.echo(f"waiting for the source: {now.trouble}", err=True)
 
     async with trimq.connect(source) as old, trimq.connect(namesrv) as new:
         done = await Mirror(old, new, file, topics, brokers).run(tell, quiet_s)
@@ -168,5 +171,17 @@ async def _mirror(
         click.echo(
             f"{done.copied:,} messages copied, and {done.groups} consumer groups stand where they stood: switch now"
         )
-    if done.waiting:
-        click.echo(f"not copied: {done.waiting:,} messages that wait for their time at the source", err=True)
+    _left_out("not copied", done.waiting, done.undecided, topics)
+    if done.waiting or done.undecided:
+        click.echo("keep the source running: the same command copies them once they are in their topics", err=True)
+    if done.expired:
+        fail(f"{done.expired:,} messages expired at the source before they were copied")
+
+
+def _left_out(what: str, waiting: int, undecided: int, topics: tuple[str, ...]) -> None:
+    if waiting:
+        click.echo(f"{what}: {waiting:,} messages that wait for their time", err=True)
+    if undecided:
+        click.echo(f"{what}: up to {undecided:,} messages of undecided transactions", err=True)
+    if topics:
+        click.echo(f"{what}: retries and dead letters, unless -t names %RETRY%GROUP and %DLQ%GROUP", err=True)

@@ -203,7 +203,8 @@ class TopicAdmin(Feature):
         return request.success(body=topic_config(self._topic(request)).to_json())
 
     async def statistics(self, request: Request) -> bytes:
-        """Code 202: one row per queue, empty ones too."""
+        """Code 202: one row per queue, empty ones too, with all that was acknowledged: backups go by it."""
+        await self._replicator.barrier()
         info = self._topic(request)
         table: dict[MQ, TopicOffset] = {}
         for queue in range(max(info.read_queues, info.write_queues)):

@@ -47,6 +47,8 @@ class TimedMessage(Body, frozen=True, kw_only=True):
     rolled: int = 0
     """How often it was placed anew since it was sent."""
     recallHandle: str = ""
+    position: int = -1
+    """Of its record in the log; earlier versions do not say it."""
 
 
 class TimerList(Body, frozen=True, kw_only=True):

@@ -1,0 +1,152 @@
+"""Messages that are in no queue of their topic yet: delayed ones, retries, and undecided transactions.
+
+Every broker hands out what waits at a delay level; only trimq says which timed messages still wait. These can be
+copied. The others are counted, so that a command can say what it leaves behind.
+"""
+
+# ruff: noqa: RUF012  (msgspec gives each value a dict of its own)
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Container
+
+import msgspec
+
+import trimq
+from trimq.backup.cluster import AT_ONCE, ask, is_ours
+from trimq.client.timing import side_by_side
+from trimq.errors import BadInput
+from trimq.message.properties import get
+from trimq.message.record import Record, iter_records
+from trimq.wire.body import fastjson
+from trimq.wire.body.base import Body, decode_body
+from trimq.wire.body.route import KVTable
+from trimq.wire.body.stats import TopicStatsTable
+from trimq.wire.body.topic_config import TimedMessage, TimerList, TransactionList
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+
+__all__ = ["Waiting", "destination"]
+
+LEVELS_TOPIC = "SCHEDULE_TOPIC_XXXX"
+HALVES = {"topic": "RMQ_SYS_TRANS_HALF_TOPIC", "queueId": "0"}
+
+
+class _Delivered(Body, frozen=True, kw_only=True):
+    offsetTable: dict[int, int] = {}
+    """Delay level → messages delivered."""
+
+
+class _Timer(Body, frozen=True, kw_only=True):
+    count: int = 0
+
+
+class _Timers(Body, frozen=True, kw_only=True):
+    timingCount: dict[str, _Timer] = {}
+
+
+def destination(record: Record, broker: str) -> trimq.Queue:
+    """Where a waiting message goes at its time."""
+    return trimq.Queue(_topic(record.properties), broker, int(get(record.properties, b"REAL_QID") or 0))
+
+
+def _topic(properties: bytes) -> str:
+    return (get(properties, b"REAL_TOPIC") or b"").decode()
+
+
+class Waiting:
+    """What waits at one broker name."""
+
+    def __init__(self, mq: trimq.Client, broker: str) -> None:
+        self._mq = mq
+        self._broker = broker
+        self.unread = 0
+        """After `read`: timed messages that the broker does not hand out."""
+
+    async def count(self) -> int:
+        """How many wait for their time at most, of all topics."""
+        levels = sum(map(len, (await self._levels()).values()))
+        if await is_ours(self._mq, self._broker):
+            return levels + TimerList.from_json((await self._ask(RequestCode.LIST_TIMERS, maxNum="1")).body).waiting
+        return levels + sum((await self._foreign_timers()).values())
+
+    async def undecided(self) -> int:
+        """Open transactions of all topics. Apache's brokers count a decided one until their next check."""
+        ours = await self._try(RequestCode.LIST_TRANSACTIONS)
+        if ours is not None:
+            return TransactionList.from_json(ours.body).open
+        done = await self._try(RequestCode.QUERY_CONSUMER_OFFSET, consumerGroup="CID_RMQ_SYS_TRANS", **HALVES)
+        end = await self._ask(RequestCode.GET_MAX_OFFSET, **HALVES)
+        return max(0, int(end.ext["offset"]) - (int(done.ext["offset"]) if done else 0))
+
+    async def read(self, reader: trimq.PullConsumer, topics: Container[str]) -> AsyncIterator[bytes]:
+        """The record of each message for these topics that waits now, and still does when this ends; some more."""
+        for number, offsets in (await self._levels()).items():
+            queue, at = trimq.Queue(LEVELS_TOPIC, self._broker, number), offsets.start
+            while at < offsets.stop:
+                got = await reader.read_stored(queue, at, max=min(offsets.stop - at, 4096), wait=0)
+                if got.next_offset <= at:
+                    raise BadInput(f"{queue} gives nothing at {at}", advice="trimq doctor looks for the reason")
+                at = got.next_offset
+                for head in iter_records(got.body):
+                    if _topic(head.properties) in topics:
+                        yield got.body[head.at : head.at + head.size]
+        if not await is_ours(self._mq, self._broker):
+            self.unread = sum(count for topic, count in (await self._foreign_timers()).items() if topic in topics)
+            return
+        positions = [each.position for each in await self._timers() if each.topic in topics]
+        self.unread = positions.count(-1)
+        known = [position for position in positions if position >= 0]
+        for at in range(0, len(known), AT_ONCE):
+            for record in await side_by_side(self._record, known[at : at + AT_ONCE], most=AT_ONCE):
+                yield record
+
+    async def _record(self, position: int) -> bytes:
+        return (await self._ask(RequestCode.VIEW_MESSAGE_BY_ID, offset=str(position))).body
+
+    async def _timers(self) -> list[TimedMessage]:
+        """The broker may move a message to a page that was read already, so a second walk looks for moved ones."""
+        found: list[TimedMessage] = []
+        seen: dict[tuple[str, int], int] = {}
+        for walk in range(2):
+            after = None
+            while after != "":
+                page = await self._ask(RequestCode.LIST_TIMERS, maxNum="1000", after=after or "")
+                after = page.ext.get("next", "")
+                for each in TimerList.from_json(page.body).messages:
+                    before = seen.get((each.msgId, each.dueMs))
+                    if before is None or (not walk and before == each.rolled):  # or one object that was sent twice
+                        seen[each.msgId, each.dueMs] = each.rolled
+                        found.append(each)
+        return found
+
+    async def _levels(self) -> dict[int, range]:
+        """Queue of each delay level → the offsets that are not delivered."""
+        if await is_ours(self._mq, self._broker):
+            figures = KVTable.from_json((await self._ask(RequestCode.GET_BROKER_RUNTIME_INFO)).body).table
+            delivered = {
+                int(key.rpartition("_")[2]): int(value.partition(",")[0])
+                for key, value in figures.items()
+                if key.startswith("scheduleMessageOffset_")
+            }
+        else:
+            table = fastjson.parse((await self._ask(RequestCode.GET_ALL_DELAY_OFFSET)).body)
+            delivered = msgspec.convert(table, _Delivered, strict=False).offsetTable
+        stats = TopicStatsTable.from_json((await self._ask(RequestCode.GET_TOPIC_STATS_INFO, topic=LEVELS_TOPIC)).body)
+        return {
+            mq.queueId: range(max(at.minOffset, delivered.get(mq.queueId + 1, 0)), at.maxOffset)
+            for mq, at in stats.offsetTable.items()
+        }
+
+    async def _foreign_timers(self) -> dict[str, int]:
+        """By topic; RocketMQ has them from 5.0 on."""
+        answer = await self._try(RequestCode.GET_TIMER_METRICS)
+        timers = decode_body(answer.body, _Timers).timingCount if answer else {}
+        return {topic: max(0, each.count) for topic, each in timers.items()}
+
+    async def _ask(self, code: RequestCode, **ext: str) -> Command:
+        return await ask(self._mq.instance, self._broker, Command(code=code, ext=ext))
+
+    async def _try(self, code: RequestCode, **ext: str) -> Command | None:
+        answer = await self._mq.instance.call(self._broker, Command(code=code, ext=ext))
+        return answer if answer.code == ResponseCode.SUCCESS else None
