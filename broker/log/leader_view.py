@@ -12,7 +12,8 @@ lose and duplicate messages.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import Collection, Iterator
 from typing import Final, Protocol
 
 from broker.metadata import ops
@@ -51,8 +52,10 @@ class LeaderView:
         self._stamp = Stamp()
         self.tables = Overlaid(state.tables, self._stamp)
         self.producers: OverlayDict[int, ProducerState] = OverlayDict(state.producers.items(), self._stamp)
-        no_ids: Mapping[int, int] = {}
-        self._ids: OverlayDict[int, int] = OverlayDict(no_ids, self._stamp)
+        self._ids: dict[int, int] = {}
+        """Id key → position of the newest record with it that is not applied."""
+        self._ids_added: deque[tuple[int, dict[int, int]]] = deque()
+        """Which entry brought which of them."""
         self.earlier: dict[int, list[int]] = {}
         """Id key → positions of scanned messages with the same id that came before the newest."""
         self.next: dict[int, int] = {}
@@ -79,8 +82,11 @@ class LeaderView:
 
     def find_id(self, key: int) -> int | None:
         """Position of a record with this id key, from the overlay or the window."""
-        found = self._ids.find(key)
+        found = self._ids.get(key)
         return self.state.id_window.get(key) if found is None else found
+
+    def has_any_id(self, keys: Collection[int | None]) -> bool:
+        return not self._ids.keys().isdisjoint(keys) or self.state.id_window.has_any(keys)
 
     # --- growing: the intake tells what it puts into the open batch
 
@@ -97,8 +103,14 @@ class LeaderView:
             return  # scanned while it was being applied: the applied state has it already
         self.producers[pid] = advance(state, epoch, run, floor)
 
-    def add_id(self, key: int, position: int) -> None:
-        self._ids[key] = position
+    def add_ids(self, positions: dict[int, int]) -> None:
+        """Id key → position of new records. The view keeps the dictionary."""
+        self._ids |= positions
+        added, index = self._ids_added, self._stamp.index
+        if added and added[-1][0] == index:
+            added[-1][1].update(positions)
+        else:
+            added.append((index, positions))
 
     # --- shrinking
 
@@ -106,7 +118,11 @@ class LeaderView:
         """Entries up to `applied` are in the applied state now."""
         self.tables.forget(applied)
         self.producers.forget(applied)
-        self._ids.forget(applied)
+        ids, added = self._ids, self._ids_added
+        while added and added[0][0] <= applied:
+            for key, position in added.popleft()[1].items():
+                if ids.get(key) == position:  # else a later record has the same id
+                    del ids[key]
 
     # --- scanning
 
@@ -166,10 +182,10 @@ class LeaderView:
             run = run_of(each, named[0].queue_id, named[0].queue_offset, [head.position for head in named])
             self.add_run(each.pid, each.epoch, run, each.floor)
         for key, position in ids:
-            known = self._ids.find(key)
+            known = self._ids.get(key)
             if known is not None:
                 self.earlier.setdefault(key, []).append(known)
-            self.add_id(key, position)
+            self.add_ids({key: position})
 
 
 def _control_of(entry: Entry) -> tuple[int, list[ops.Op]]:

@@ -529,10 +529,7 @@ class Sends:
             view.add_run(pid, epoch, Run(first, size, *places[number], more), floor)
             number += size
         if keys:
-            add_id = view.add_id
-            for id_hash, place in zip(keys, places, strict=True):
-                if id_hash is not None:
-                    add_id(id_hash, place[2])
+            view.add_ids({key: place[2] for key, place in zip(keys, places, strict=True) if key is not None})
         return places
 
     def _add_mark(self, term: Term, batch: OpenBatch, op: Op) -> None:
@@ -612,6 +609,10 @@ class Sends:
     def _new_keys(self, term: Term, keys: list[int | None]) -> list[int | None]:
         """The id keys before the first that is in the window, or that came before it among these: `keys` itself when
         all are new."""
+        if len(keys) > 1:  # nearly always all are new, which sets tell at once
+            distinct = {*keys} - {None}
+            if len(distinct) + keys.count(None) == len(keys) and not term.view.has_any_id(distinct):
+                return keys
         find = term.view.find_id
         seen: set[int] = set()
         for number, key in enumerate(keys):

@@ -14,7 +14,7 @@ replica.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
@@ -78,6 +78,9 @@ class IdWindow:
         """Position of the record with this key, None when it is not in the window."""
         found = self._fresh.get(key)
         return self._old.get(key) if found is None else found
+
+    def has_any(self, keys: Collection[int | None]) -> bool:
+        return not (self._fresh.keys().isdisjoint(keys) and self._old.keys().isdisjoint(keys))
 
     def turn(self, log_time_ms: int) -> None:
         """Called with the log time of each entry before its ids are entered."""
