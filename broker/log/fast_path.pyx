@@ -13,12 +13,11 @@ from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes
 from cpython.unicode cimport PyUnicode_AsUTF8AndSize
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from libc.stdint cimport int32_t, int64_t, uint32_t, uint64_t, uint8_t
-from libc.stdio cimport snprintf
 from libc.string cimport memchr, memcmp, memcpy
 
-from trimq.message._fast cimport _u4, id_key, unescape
+from trimq.message._fast cimport _decimal, _put4, _put8, _u4, id_key, unescape
 
-from zlib import crc32
+from zlib_ng.zlib_ng import crc32
 
 from trimq.message.properties import MARKS
 from trimq.message.sysflag import MULTI_TAGS
@@ -77,15 +76,6 @@ cdef struct Send:
     int32_t opaque
     bint oneway
     bint numbered
-
-
-cdef inline void _put4(uint8_t* at, uint32_t value) noexcept nogil:
-    at[0], at[1], at[2], at[3] = value >> 24 & 0xFF, value >> 16 & 0xFF, value >> 8 & 0xFF, value & 0xFF
-
-
-cdef inline void _put8(uint8_t* at, uint64_t value) noexcept nogil:
-    _put4(at, <uint32_t>(value >> 32))
-    _put4(at + 4, <uint32_t>value)
 
 
 # -- JSON, as far as clients write it ---------------------------------------------------------------------------------
@@ -751,13 +741,13 @@ cdef class Run:
                     continue
                 begin = to
                 to = _add(begin + 8, before_id)
-                to += snprintf(<char*>to, 17, "%016llX", <unsigned long long>send.position)
+                to = _add_hex(to, send.position)
                 to = _add(to, before_queue)
-                to += snprintf(<char*>to, 12, "%d", <int>send.queue_id)
+                to = _decimal(to, send.queue_id)
                 to = _add(to, before_offset)
-                to += snprintf(<char*>to, 21, "%lld", <long long>send.queue_offset)
+                to = _decimal(to, send.queue_offset)
                 to = _add(to, before_opaque)
-                to += snprintf(<char*>to, 12, "%d", <int>send.opaque)
+                to = _decimal(to, send.opaque)
                 to = _add(to, after)
                 _put4(begin, <uint32_t>(to - begin - 4))
                 _put4(begin + 4, <uint32_t>(to - begin - 8))
@@ -782,6 +772,14 @@ cdef class Run:
 cdef inline uint8_t* _add(uint8_t* to, bytes text) noexcept:
     memcpy(to, PyBytes_AS_STRING(text), PyBytes_GET_SIZE(text))
     return to + PyBytes_GET_SIZE(text)
+
+
+cdef inline uint8_t* _add_hex(uint8_t* to, uint64_t value) noexcept:
+    cdef const char* digits = b"0123456789ABCDEF"
+    cdef int at
+    for at in range(16):
+        to[at] = digits[value >> 60 - 4 * at & 15]
+    return to + 16
 
 
 cdef Py_ssize_t _header_size(bytes frame) except -2:

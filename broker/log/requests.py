@@ -6,6 +6,7 @@ stored. Success is encoded at admission, refusals and failures when they happen.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
@@ -192,7 +193,8 @@ class SendAnswers:
         queue_id, queue_offset, position = places[0]
         ids = "%s%016X" % (self._prefix, position)  # noqa: UP031  twice as fast
         if len(places) > 1:
-            ids = joined_ids(["%s%016X" % (self._prefix, place[2]) for place in places])  # noqa: UP031
+            digits = struct.pack(f">{len(places)}Q", *[place[2] for place in places]).hex(" ", 8).upper()
+            ids = joined_ids([self._prefix + each for each in digits.split()])
         return encode_send_response(
             answer.opaque,
             answer.serialize,

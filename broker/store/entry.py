@@ -35,7 +35,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32  # by the processor's own instructions: every node sums every byte
 
 from broker.store.errors import EntryDamaged
 

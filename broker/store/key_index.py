@@ -22,7 +22,7 @@ from typing import Final
 from zlib import crc32
 
 from broker.store.errors import StoreRefused
-from broker.store.fs import FileSystem, offload, write_whole
+from broker.store.fs import FileSystem, offload, unpack_column, write_whole
 from broker.store.queue_index import IndexDamaged, IndexSegment
 from trimq.message.properties import get
 
@@ -125,7 +125,7 @@ class _Recent:
         self.positions.extend(positions)
         while len(self.hashes) >= (len(self._sorted) + 1) * _BLOCK_ENTRIES:
             at = len(self._sorted) * _BLOCK_ENTRIES
-            self._sorted.append(array("I", sorted(self.hashes[at : at + _BLOCK_ENTRIES])))
+            self._sorted.append(sorted_hashes(self.hashes[at : at + _BLOCK_ENTRIES]))
 
     def lookup(self, wanted: int, begin: int, end: int) -> list[int]:
         """Positions, newest first."""
@@ -236,11 +236,9 @@ class KeyIndex:
 
     async def _write(self, sealing: KeySealing, lineage: int) -> _Sealed:
         path = f"{KEY_DIR}/{sealing.first:020d}-{sealing.last:020d}"
-        parts, fence, crcs = await offload(self._fs, lambda: _pack(sealing, lineage))
+        parts, sealed = await offload(self._fs, lambda: _pack(path, sealing, lineage))
         await write_whole(self._fs, path, parts)
-        count = len(sealing.hashes)
-        oldest, newest = (min(sealing.seconds), max(sealing.seconds)) if count else (0, 0)
-        return _Sealed(path, sealing.first, sealing.last, count, oldest, newest, fence, crcs)
+        return sealed
 
     async def _merge(self, lineage: int) -> None:
         """Merge neighbours of one size class while there are enough of them: few files, however often it snapshots."""
@@ -267,10 +265,11 @@ class KeyIndex:
 
     async def _read_into(self, sealed: _Sealed, columns: KeySealing) -> None:
         for block in range(len(sealed.crcs)):
-            for h, second, position in _ENTRY.iter_unpack(await self._read_block(sealed, block)):
-                columns.hashes.append(h)
-                columns.seconds.append(second)
-                columns.positions.append(position)
+            data = await self._read_block(sealed, block)
+            words = unpack_column("I", data)
+            columns.hashes.extend(words[::4])
+            columns.seconds.extend(words[1::4])
+            columns.positions.extend(unpack_column("Q", data)[1::2])
 
     async def _read_block(self, sealed: _Sealed, block: int) -> bytes:
         at = block * _FENCE_ENTRIES
@@ -359,9 +358,9 @@ class KeyIndex:
             await self._fs.unlink(sealed.path)
 
 
-def _pack(sealing: KeySealing, lineage: int) -> tuple[list[bytes], array[int], array[int]]:
-    """File parts, fence and block checksums. Long: runs in a worker."""
-    data = _sorted_entries(sealing)
+def _pack(path: str, sealing: KeySealing, lineage: int) -> tuple[list[bytes], _Sealed]:
+    """The parts of a file, and what is kept of it in memory. Long: runs in a worker."""
+    data = sorted_entries(sealing.hashes, sealing.seconds, sealing.positions)
     count = len(sealing.hashes)
     fence, crcs = array("I"), array("I")
     blocks: list[bytes] = []
@@ -371,24 +370,37 @@ def _pack(sealing: KeySealing, lineage: int) -> tuple[list[bytes], array[int], a
         crcs.append(crc32(block))
         blocks.append(block)
     tail = struct.pack(f">{2 * len(fence)}I", *fence, *crcs)
-    oldest, newest = (min(sealing.seconds), max(sealing.seconds)) if count else (0, 0)
+    seconds = set(sealing.seconds)
+    oldest, newest = min(seconds, default=0), max(seconds, default=0)
     head = _HEAD.pack(
         _MAGIC, _VERSION, lineage, sealing.first, sealing.last, count, oldest, newest, crc32(tail)
     )  # fmt: skip
-    return [head, _U32.pack(crc32(head)), *blocks, tail], fence, crcs
+    sealed = _Sealed(path, sealing.first, sealing.last, count, oldest, newest, fence, crcs)
+    return [head, _U32.pack(crc32(head)), *blocks, tail], sealed
 
 
-def _sorted_entries(sealing: KeySealing) -> bytes:
+def sort_hashes_plainly(hashes: array[int]) -> array[int]:
+    """An ascending copy."""
+    return array("I", sorted(hashes))
+
+
+def sort_entries_plainly(hashes: array[int], seconds: array[int], positions: array[int]) -> bytes:
     """All entries by hash, then time and position, packed.
 
     An entry is one integer until it is bytes: nothing sorts and packs faster here. In small portions, since a sort does
     not let go of the interpreter, and others have beats to send meanwhile.
     """
     portions: list[list[int]] = [[] for _ in range(256)]
-    for h, second, position in zip(sealing.hashes, sealing.seconds, sealing.positions, strict=True):
+    for h, second, position in zip(hashes, seconds, positions, strict=True):
         portions[h >> 24].append(h << 96 | second << 64 | position)
     packed: list[bytes] = []
     for portion in portions:
         portion.sort()
         packed.append(b"".join([entry.to_bytes(16, "big") for entry in portion]))
     return b"".join(packed)
+
+
+try:
+    from trimq.message._fast import sorted_entries, sorted_hashes
+except ImportError:  # installed without a compiler
+    sorted_entries, sorted_hashes = sort_entries_plainly, sort_hashes_plainly

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import random
+import struct
 import time
+from array import array
 
 import pytest
 import trio
 from trio.testing import MockClock
 
+from broker.store import key_index
 from broker.store.fs_memory import MemoryFileSystem
 from broker.store.key_index import KEY_DIR, MERGE_FILES, KeyIndex, key_hash
 from broker.store.queue_index import IndexDamaged
@@ -130,3 +133,17 @@ async def test_new_keys_are_found_newest_first_across_blocks() -> None:
     keys.extend([wanted], [9], [6000])
     assert len(keys.freeze(4).hashes) == 5002
     assert await keys.lookup(1, b"k", 0, END, 10) == [6000, *places[::-1]]
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 2048, 20_000])
+@pytest.mark.parametrize("distinct", [1, 50, 100_000])
+async def test_keys_are_sorted_alike_with_and_without_a_compiler(count, distinct):
+    rng = random.Random(count + distinct)
+    some = [0xFFFFFFFF, 0, *(rng.getrandbits(32) for _ in range(distinct))][:distinct]
+    hashes = array("I", rng.choices(some, k=count))
+    seconds = array("I", rng.choices([0, 255, 256, 0xFFFFFFFF], k=count))
+    positions = array("Q", [rng.getrandbits(64) for _ in range(count)])
+    wanted = b"".join(struct.pack(">IIQ", *each) for each in sorted(zip(hashes, seconds, positions, strict=True)))
+    assert key_index.sorted_entries(hashes, seconds, positions) == wanted
+    assert key_index.sort_entries_plainly(hashes, seconds, positions) == wanted
+    assert list(key_index.sorted_hashes(hashes)) == list(key_index.sort_hashes_plainly(hashes)) == sorted(hashes)

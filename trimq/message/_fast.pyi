@@ -25,3 +25,9 @@ def enter_ids(
     careful_key: Callable[[bytes, bytes, int], int],
 ) -> None:
     """See `broker.metadata.id_window.enter_carefully`."""
+
+def sorted_hashes(hashes: array[int]) -> array[int]:
+    """See `broker.store.key_index.sort_hashes_plainly`."""
+
+def sorted_entries(hashes: array[int], seconds: array[int], positions: array[int]) -> bytes:
+    """See `broker.store.key_index.sort_entries_plainly`."""

@@ -2,13 +2,14 @@
 """The hottest loops over records, compiled; each has a twin in Python that it must equal, and that runs without it.
 
 `walk` is what dispatch takes out of an entry (`broker.store.dispatch`), `enter_ids` what enters the id window
-(`broker.metadata.id_window`). Every length is checked before it is followed.
+(`broker.metadata.id_window`), `sorted_hashes` and `sorted_entries` order the key index (`broker.store.key_index`).
+Every length is checked before it is followed.
 """
 
 from cpython cimport array
-from cpython.bytes cimport PyBytes_FromStringAndSize
+from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from libc.stdint cimport int32_t, int64_t, uint32_t, uint64_t, uint8_t
-from libc.stdio cimport snprintf
+from libc.stdlib cimport qsort
 from libc.string cimport memchr, memcmp, memcpy, memset
 
 import array
@@ -236,6 +237,83 @@ cdef Py_ssize_t _more(array.array hashes, array.array seconds, array.array place
     return room
 
 
+# -- the order of the key index ---------------------------------------------------------------------------------------
+
+cdef enum:
+    ENTRY = 16          # hash, second, position: big-endian, so that bytes compare as the numbers do
+
+
+cdef array.array _by_hash(const uint32_t[::1] hashes):
+    """hash << 32 | number of each key, ascending: a radix sort, which lets go of the interpreter for many keys."""
+    cdef Py_ssize_t count = hashes.shape[0]
+    cdef array.array found = array.clone(_u64, count, False), spare = array.clone(_u64, count, False)
+    cdef uint64_t* one = <uint64_t*>found.data.as_voidptr
+    cdef uint64_t* other = <uint64_t*>spare.data.as_voidptr
+    if count > 0x7FFFFFFF:
+        raise ValueError("more keys than one file holds")
+    if count > 16384:
+        with nogil:
+            _radix(&hashes[0], count, one, other)
+    elif count:
+        _radix(&hashes[0], count, one, other)
+    return found
+
+
+cdef void _radix(const uint32_t* hashes, Py_ssize_t count, uint64_t* one, uint64_t* other) noexcept nogil:
+    """Four passes from one buffer to the other, so the result is in `one`."""
+    cdef Py_ssize_t[257] starts
+    cdef Py_ssize_t at
+    cdef int shift, digit
+    for at in range(count):
+        one[at] = <uint64_t>hashes[at] << 32 | <uint64_t>at
+    for shift in range(32, 64, 8):
+        memset(starts, 0, sizeof(starts))
+        for at in range(count):
+            starts[(one[at] >> shift & 0xFF) + 1] += 1
+        for digit in range(256):
+            starts[digit + 1] += starts[digit]
+        for at in range(count):
+            digit = one[at] >> shift & 0xFF
+            other[starts[digit]] = one[at]
+            starts[digit] += 1
+        one, other = other, one
+
+
+def sorted_hashes(const uint32_t[::1] hashes):
+    """See `broker.store.key_index.sort_hashes_plainly`."""
+    cdef array.array order = _by_hash(hashes), found = array.clone(_u32, hashes.shape[0], False)
+    cdef Py_ssize_t at
+    for at in range(hashes.shape[0]):
+        found.data.as_uints[at] = order.data.as_ulonglongs[at] >> 32
+    return found
+
+
+cdef int _compare_entries(const void* one, const void* other) noexcept nogil:
+    return memcmp(one, other, ENTRY)
+
+
+def sorted_entries(const uint32_t[::1] hashes, const uint32_t[::1] seconds, const unsigned long long[::1] positions):
+    """See `broker.store.key_index.sort_entries_plainly`."""
+    cdef Py_ssize_t at, number, first = 0, count = hashes.shape[0]
+    if not seconds.shape[0] == positions.shape[0] == count:
+        raise ValueError("columns of unequal length")
+    cdef array.array kept = _by_hash(hashes)
+    cdef const uint64_t* order = <uint64_t*>kept.data.as_voidptr
+    cdef bytes packed = PyBytes_FromStringAndSize(NULL, count * ENTRY)
+    cdef uint8_t* to = <uint8_t*>PyBytes_AS_STRING(packed)
+    with nogil:
+        for at in range(count):
+            number = <uint32_t>order[at]
+            _put4(to + at * ENTRY, order[at] >> 32)
+            _put4(to + at * ENTRY + 4, seconds[number])
+            _put8(to + at * ENTRY + 8, positions[number])
+            if at + 1 == count or order[at + 1] >> 32 != order[at] >> 32:
+                if at > first:
+                    qsort(to + first * ENTRY, at + 1 - first, ENTRY, _compare_entries)
+                first = at + 1
+    return packed
+
+
 # -- ids: BLAKE2b with a digest of 8 bytes over one block (RFC 7693) --------------------------------------------------
 
 cdef enum:
@@ -314,16 +392,12 @@ cdef bint id_key(bytes topic, bytes unique, int32_t times, uint64_t* key) except
     """The key of one message; False for what does not fit one block."""
     cdef uint8_t[BLOCK] block
     cdef Py_ssize_t topic_size = len(topic), unique_size = len(unique), size = topic_size + unique_size + 2
-    cdef char[16] digits
-    cdef int count
     if size + 16 > BLOCK:
         return False
     memset(block, 0, BLOCK)
     memcpy(block, <const char*>topic, topic_size)
     memcpy(block + topic_size + 1, <const char*>unique, unique_size)
-    count = snprintf(digits, 16, "%d", <int>times)
-    memcpy(block + size, digits, count)
-    key[0] = _blake2b_8(block, size + count)
+    key[0] = _blake2b_8(block, _decimal(block + size, times) - &block[0])
     return True
 
 

@@ -15,6 +15,7 @@ all the same. A process installs its default once with `set_default_source`.
 from __future__ import annotations
 
 import random
+import struct
 from contextvars import ContextVar
 from datetime import UTC, datetime
 from functools import lru_cache
@@ -77,7 +78,8 @@ class IdSource:
             ids.append(self.new_id())
             head, counter = ids[-1][:-4], self._counter
             more = min(count - len(ids), 0xFFFF - counter)
-            ids += ["%s%04X" % (head, each) for each in range(counter + 1, counter + 1 + more)]  # noqa: UP031
+            digits = struct.pack(f">{more}H", *range(counter + 1, counter + 1 + more)).hex(" ", 2).upper()
+            ids += [head + each for each in digits.split()]
             self._counter = counter + more
         return ids
 
