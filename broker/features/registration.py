@@ -382,7 +382,7 @@ class Registration:
         broker_id = self.broker_id
         config, state = self._config, self._state
         self._permits = in_force(config, state)
-        shown = map(self._shown, state.topics.all()) if broker_id == 0 else ()
+        shown = map(self._shown, self._topics()) if broker_id == 0 else ()
         body = RegisterBrokerBody(
             topicConfigSerializeWrapper=TopicConfigTable(
                 dataVersion=data_version(state, self._replicator, self._stamp),
@@ -401,6 +401,13 @@ class Registration:
         if broker_id == 0:
             ext["full"] = "true"
         return Command(code=RequestCode.REGISTER_BROKER, ext=ext, body=body)
+
+    def _topics(self) -> Iterator[TopicInfo]:
+        """All of them, and the template even before it is in the log: the first leader creates topics without it."""
+        yield from self._state.topics.all()
+        if self._state.topics.get(TEMPLATE_TOPIC) is None:
+            queues = self._permits.default_topic_queues
+            yield TopicPut(0, DEFAULT_TOPIC, queues, queues, _TEMPLATE_PERM)
 
     def _shown(self, info: TopicInfo) -> TopicConfig | None:
         """What clients may do with a topic here. None: the template, while topics are not created from it."""

@@ -264,3 +264,20 @@ async def test_only_the_leader_itself_registers_its_topics_one_by_one(autojump_c
             refused = await stranger.ask(RequestCode.REGISTER_TOPIC_IN_NAMESRV, {"topic": "Foisted"}, body)
             assert refused.code == ResponseCode.NO_PERMISSION
         assert await route(world, "Foisted") is None
+
+
+async def test_the_first_leader_is_never_listed_without_the_template_of_new_topics(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """However long its disks take for the system topics."""
+    monkeypatch.setattr("broker.wiring.create_system_topics", lambda config, intake: trio.Event().wait())
+    world = World()
+    async with name_server(world), open_local(world, namesrv=(NAMESRV,)) as (replica, user, _):
+        await trio.sleep(0.2)
+        assert await addresses(world) == {0: replica.address}
+        template = await route(world, "TBW102")
+        assert template is not None
+        assert [(data.writeQueueNums, data.perm) for data in template.queueDatas] == [(8, 7)]
+        await user.send("T", b"x")
+        await trio.sleep(0.05)
+        assert await route(world, "T") is not None

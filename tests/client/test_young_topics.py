@@ -10,6 +10,7 @@ from trimq.client.client import Client
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import ROUTE_REFRESH_S
 from trimq.errors import NoRoute
+from trimq.sim import SimSettings, Simulation, simulate
 
 
 def named(mq: Client, topic: str) -> list[str]:
@@ -109,3 +110,28 @@ def test_a_group_that_stored_messages_and_does_not_register_is_an_error_not_a_ga
                 await reader.queues("t")
 
     run("trio", body)
+
+
+@simulate(seeds=1)
+async def test_a_first_send_waits_for_brokers_that_start_later(sim: Simulation) -> None:
+    async def start_later() -> None:
+        await anyio.sleep(6)
+        await sim.heal()
+
+    for node in sim.nodes:
+        await node.kill()
+    await anyio.sleep(1)
+    async with sim.client(default_timeout=30) as mq:
+        with pytest.raises(NoRoute, match="no broker leads"), anyio.fail_after(5):
+            await mq.send("orders", b"too early")
+        sim.nursery.start_soon(start_later)
+        assert (await mq.send("orders", b"first")).offset == 0
+
+
+@simulate(seeds=1, settings=SimSettings(broker={"auto_create_topic": False}))
+async def test_a_topic_that_running_brokers_do_not_create_is_refused_soon(sim: Simulation) -> None:
+    async with sim.client(default_timeout=30) as mq:
+        began = anyio.current_time()
+        with pytest.raises(NoRoute, match="none creates topics"):
+            await mq.send("odrers", b"x")
+        assert anyio.current_time() - began < 3

@@ -15,15 +15,16 @@ from trimq.client.batcher import BATCH_COUNT_MAX
 from trimq.client.connection import Instance
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES
 from trimq.client.model import Message, Queue
-from trimq.client.routes import Route, interleave, pick_by_key
-from trimq.client.timing import Backoff
+from trimq.client.routes import LEADER_ID, Route, interleave, pick_by_key
+from trimq.client.timing import Backoff, deadline_for
 from trimq.errors import BadRequest, NoRoute
 from trimq.message.names import check_topic
 
 __all__ = ["Spread", "Spreads"]
 
 ROUTE_PATIENCE_S = 2.0
-"""How long a send waits for a route to appear: long enough for brokers that are just registering."""
+"""How long a send waits for a route to appear: long enough for brokers that are just registering. While no
+broker leads at all, as when a whole site starts, it waits until its deadline."""
 
 PROVISIONAL_S = 60.0
 """How long a new topic's first sends may take to reach every group; until then its route may be incomplete."""
@@ -124,15 +125,29 @@ class Spreads:
             return spread
         check_topic(topic)
         patience = anyio.current_time() + ROUTE_PATIENCE_S
+        deadline = deadline_for(self._instance.default_timeout)
         backoff = Backoff(self._instance.rng)
         while True:
+            late = anyio.current_time() >= patience
+            # Asked before the route, so that a leader that registers in between is no reason to give up.
+            last_try = late and await self._anybody_leads()
             try:
                 route, exists = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
                 return self.known.get(topic) or self._open(topic, route, exists=exists)
             except NoRoute:
-                if anyio.current_time() >= patience:
+                if last_try:
                     raise
-            await anyio.sleep(backoff.next_s())
+            pause = backoff.next_s()
+            if late and anyio.current_time() + pause >= deadline:
+                raise NoRoute(
+                    f"no broker leads, so none takes the topic {topic!r}",
+                    advice="start the brokers, with this name server in their namesrvAddr",
+                )
+            await anyio.sleep(pause)
+
+    async def _anybody_leads(self) -> bool:
+        groups = (await self._instance.namesrv.cluster()).brokerAddrTable.values()
+        return any(LEADER_ID in group.brokerAddrs for group in groups)
 
     def _open(self, topic: str, route: Route, *, exists: bool) -> Spread:
         queues = route.write_queues
