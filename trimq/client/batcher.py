@@ -53,7 +53,7 @@ BATCH_COUNT_MAX = 128
 class Stream(Protocol):
     """Where a message came from that nobody waits for by itself."""
 
-    def settled(self, slot: Slot) -> None:
+    def _settled(self, slot: Slot) -> None:
         """This message has its outcome."""
         ...
 

@@ -190,9 +190,9 @@ class Consuming(Protocol):
 
     group: str
 
-    def heartbeat_data(self) -> ConsumerData: ...
+    def _heartbeat_data(self) -> ConsumerData: ...
 
-    def ids_changed(self) -> None:
+    def _ids_changed(self) -> None:
         """The members of the group changed (a broker's notice, code 40)."""
         ...
 
@@ -352,7 +352,7 @@ class Instance:
         data = HeartbeatData(
             clientID=self.client_id,
             producerDataSet=[ProducerData(groupName=group) for group in self._producers],
-            consumerDataSet=[consumer.heartbeat_data() for consumer in self._consumers],
+            consumerDataSet=[consumer._heartbeat_data() for consumer in self._consumers],
         )
         return Command(code=RequestCode.HEART_BEAT, body=data.to_json())
 
@@ -428,7 +428,7 @@ class Instance:
             group = NotifyIdsChangedHeader.from_ext(command.ext).consumer_group
             for consumer in self._consumers:
                 if consumer.group == group:
-                    consumer.ids_changed()
+                    consumer._ids_changed()
             return None
         served = self._served.get(command.code)
         if served is not None:

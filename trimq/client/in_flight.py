@@ -212,7 +212,7 @@ class InHand:
         if slot.event is not None:
             slot.event.set()
         elif slot.stream is not None:
-            slot.stream.settled(slot)
+            slot.stream._settled(slot)
         if self._lobby:
             self._admit_waiting()
 

@@ -50,21 +50,19 @@ class Asked(Protocol):
     """A consumer, as these questions see it."""
 
     group: str
+    _ordered: bool
 
-    def reset(self, offsets: Mapping[Queue, int]) -> None:
+    def _reset(self, offsets: Mapping[Queue, int]) -> None:
         """Go on from these offsets in the queues that are held."""
         ...
 
     def positions(self) -> Mapping[Queue, int]: ...
 
-    def running_info(self) -> ConsumerRunningInfo: ...
+    def _running_info(self) -> ConsumerRunningInfo: ...
 
-    def consume(self, message: Received) -> bool:
+    def _consume(self, message: Received) -> bool:
         """Hand a message to the handler, ahead of all others; False when there is none."""
         ...
-
-    @property
-    def is_ordered(self) -> bool: ...
 
 
 class Questions:
@@ -90,7 +88,7 @@ class Questions:
         header = ResetClientHeader.from_ext(command.ext)
         offsets = {Queue(mq.topic, mq.brokerName, mq.queueId): at for mq, at in read_reset_body(command.body).items()}
         for consumer in self._of(header.group):
-            consumer.reset(offsets)
+            consumer._reset(offsets)
         return None if command.is_oneway else _answer(command)
 
     def _positions(self, addr: str, command: Command) -> Command:
@@ -109,7 +107,7 @@ class Questions:
     def _running_info(self, addr: str, command: Command) -> Command:
         group = command.ext.get("consumerGroup", "")
         for consumer in self._of(group):
-            return _answer(command, body=consumer.running_info().to_json())
+            return _answer(command, body=consumer._running_info().to_json())
         return _answer(command, ResponseCode.SYSTEM_ERROR, f"no consumer of group {group} here")
 
     def _consume(self, addr: str, command: Command) -> Command | None:
@@ -117,13 +115,13 @@ class Questions:
         consumers = self._of(group)
         if not consumers:
             return _answer(command, ResponseCode.SYSTEM_ERROR, f"no consumer of group {group} here")
-        home = Direct(self._instance, addr, command, ordered=consumers[0].is_ordered)
+        home = Direct(self._instance, addr, command, ordered=consumers[0]._ordered)
         queue = Queue(command.ext.get("topic", ""), command.ext.get("brokerName", ""), 0)
         try:
             (message,) = decode_records(command.body, queue, Tag(), home)
         except (ProtocolError, BadRequest, ValueError) as error:
             return _answer(command, ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}")
-        if not consumers[0].consume(message):
+        if not consumers[0]._consume(message):
             return _answer(command, ResponseCode.SYSTEM_ERROR, f"the consumer of group {group} is closing")
         return None
 

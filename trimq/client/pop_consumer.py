@@ -289,27 +289,27 @@ class PopConsumer:
 
     # For the instance
 
-    def heartbeat_data(self) -> ConsumerData:
+    def _heartbeat_data(self) -> ConsumerData:
         return self._described
 
-    def ids_changed(self) -> None:
+    def _ids_changed(self) -> None:
         """Who else is there does not matter: messages are shared, not queues."""
 
     # Asking
 
-    async def look_around(self) -> None:
+    async def _look_around(self) -> None:
         """Find the topics, have a missing one created where that is allowed. Raises `NoRoute`, `BadRequest`."""
         for topic, wanted in self._options.topics.items():
             self._instance.routes.want(topic)
             await self._broker.find_topic(self.group, topic, wanted)
 
-    async def join(self) -> None:
+    async def _join(self) -> None:
         """Make the group known and ask from now on."""
         await self._instance.beat()
         for topic in self._options.topics:
-            self.route_changed(topic)
+            self._route_changed(topic)
 
-    def route_changed(self, topic: str) -> None:
+    def _route_changed(self, topic: str) -> None:
         """A topic may live in more replica groups than before."""
         route = self._instance.routes.known(topic) if topic in self._options.topics else None
         for group in route.groups if route is not None else ():
@@ -317,8 +317,8 @@ class PopConsumer:
                 scope = self._pollers[topic, group.name] = anyio.CancelScope()
                 self._tasks.start_soon(self._poll_within, scope, topic, group.name)
 
-    def forget_topics(self) -> None:
-        """Undo `look_around`."""
+    def _forget_topics(self) -> None:
+        """Undo `_look_around`."""
         for topic in self._options.topics:
             self._instance.routes.unwant(topic)
 
@@ -391,7 +391,7 @@ class PopConsumer:
         for scope in self._pollers.values():
             scope.cancel()
 
-    async def leave(self) -> None:
+    async def _leave(self) -> None:
         """Let handlers end, give back what nobody has looked at."""
         await self._outstanding.in_process.let_end()
         await self._outstanding.give_back()
@@ -406,16 +406,16 @@ async def open_pop_consumer(instance: Instance, options: PopOptions) -> AsyncIte
     async with open_background() as tasks:
         consumer = PopConsumer(instance, options, tasks)
         try:
-            await consumer.look_around()
+            await consumer._look_around()
             instance.add_consumer(consumer)
-            stop_watching = instance.routes.watch(consumer.route_changed)
+            stop_watching = instance.routes.watch(consumer._route_changed)
             try:
-                await consumer.join()
+                await consumer._join()
                 yield consumer
             finally:
                 consumer.stop()
-                await consumer.leave()
+                await consumer._leave()
                 instance.remove_consumer(consumer)
                 stop_watching()
         finally:
-            consumer.forget_topics()
+            consumer._forget_topics()

@@ -87,7 +87,7 @@ class SendStream:
             errors, self._errors = self._errors, []
             raise ExceptionGroup(f"{len(errors)} messages were not acknowledged", errors)
 
-    def settled(self, slot: Slot) -> None:
+    def _settled(self, slot: Slot) -> None:
         """For the producer: this message has its outcome."""
         self._pending.pop(slot, None)
         self._count(slot)
@@ -102,7 +102,7 @@ class SendStream:
         else:
             self.stored += 1
 
-    def abandon(self) -> None:
+    def _abandon(self) -> None:
         """Leaving early: what is still on its way is given up."""
         for slot in list(self._pending):
             self._give_up(slot, "its stream was left")
@@ -239,7 +239,7 @@ class Producer:
             yield stream
             await stream.drain()
         finally:
-            stream.abandon()
+            stream._abandon()
 
     async def recall(self, receipt: Receipt, /) -> bool:
         """Cancel a message with `delay` or `at`. True: it will not be delivered. False: it does not wait (any more).

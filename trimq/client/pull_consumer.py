@@ -60,8 +60,7 @@ class PullConsumer:
         self._tasks = tasks
         self._readers: dict[Queue, Reader] = {}
         self._positions: dict[Queue, int] = {}
-        self._ready: deque[Received] = deque()
-        self._news = anyio.Event()
+        self._ahead = _ReadAhead(instance)
         self._home = _Unacknowledged(instance)
 
     # One read at a time
@@ -176,7 +175,7 @@ class PullConsumer:
                 self._readers[queue].seek(offset)
                 continue
             reader = self._readers[queue] = Reader(
-                self._instance, self._api, self.group or ANONYMOUS, queue, filter, offset, self
+                self._instance, self._api, self.group or ANONYMOUS, queue, filter, offset, self._ahead
             )
             self._tasks.start_soon(reader.run)
         self._drop_stale()
@@ -210,12 +209,12 @@ class PullConsumer:
         if not self._readers:
             raise BadRequest("no queue is assigned", advice="call assign() first")
         await anyio.lowlevel.checkpoint()
-        if not self._ready:
+        if not self._ahead.ready:
             with anyio.move_on_after(wait):
-                while not self._ready:
-                    self._news = anyio.Event()
-                    await self._news.wait()
-        batch = [self._ready.popleft() for _ in range(min(max, len(self._ready)))]
+                while not self._ahead.ready:
+                    self._ahead.news = anyio.Event()
+                    await self._ahead.news.wait()
+        batch = [self._ahead.ready.popleft() for _ in range(min(max, len(self._ahead.ready)))]
         for message in batch:
             self._positions[message.queue] = message.offset + 1
             await message._home.acknowledge(message)
@@ -260,9 +259,9 @@ class PullConsumer:
         return reader
 
     def _drop_stale(self) -> None:
-        self._ready = deque(
+        self._ahead.ready = deque(
             message
-            for message in self._ready
+            for message in self._ahead.ready
             if isinstance(message._home, Holding) and not message._home.process.dropped
         )
 
@@ -288,7 +287,14 @@ class PullConsumer:
             raise BadRequest("this pull consumer has no consumer group", advice='open it with pull(group="...")')
         return self.group
 
-    # For the readers
+
+class _ReadAhead:
+    """The `Sink` of a pull consumer's readers: what they have read waits here for `poll`."""
+
+    def __init__(self, instance: Instance) -> None:
+        self.ready: deque[Received] = deque()
+        self.news = anyio.Event()
+        self._instance = instance
 
     def room(self, reader: Reader) -> int:
         return READ_AHEAD - len(reader.process)
@@ -297,8 +303,8 @@ class PullConsumer:
         return len(reader.process) * 2 <= READ_AHEAD
 
     def arrived(self, holding: Holding, messages: list[Received]) -> None:
-        self._ready.extend(messages)
-        self._news.set()
+        self.ready.extend(messages)
+        self.news.set()
 
     def forgot(self, holding: Holding) -> None:
         """Nothing is counted here."""

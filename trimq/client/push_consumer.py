@@ -243,31 +243,27 @@ class PushConsumer:
 
     # For the instance
 
-    def heartbeat_data(self) -> ConsumerData:
+    def _heartbeat_data(self) -> ConsumerData:
         return self._described
 
-    def ids_changed(self) -> None:
+    def _ids_changed(self) -> None:
         self._assignment.rebalance_soon()
 
-    def route_changed(self, topic: str) -> None:
+    def _route_changed(self, topic: str) -> None:
         if topic in self._assignment.topics:
             self._assignment.rebalance_soon()
 
     # For operators, through a broker
 
-    def reset(self, offsets: Mapping[Queue, int]) -> None:
+    def _reset(self, offsets: Mapping[Queue, int]) -> None:
         """Go on from these offsets in the queues that are held; what was read before is forgotten."""
         self._assignment.reset(offsets)
 
-    @property
-    def is_ordered(self) -> bool:
-        return self._ordered
-
-    def consume(self, message: Received) -> bool:
+    def _consume(self, message: Received) -> bool:
         """Hand a message to whoever iterates, ahead of all others."""
         return self._delivery.offered.offer_first(message)
 
-    def running_info(self) -> ConsumerRunningInfo:
+    def _running_info(self) -> ConsumerRunningInfo:
         """What `mqadmin consumerStatus` shows."""
         return self._running.info(self._described.subscriptionDataSet, self._since_ms)
 
@@ -296,7 +292,7 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
         try:
             await assignment.look_around()
             instance.add_consumer(consumer)
-            stop_watching = instance.routes.watch(consumer.route_changed)
+            stop_watching = instance.routes.watch(consumer._route_changed)
             stop_answering = instance.feature(Questions).add(consumer)
             try:
                 await assignment.join()
