@@ -13,7 +13,8 @@
 
 A handler gets what its parameters ask for: a `Received`, or the body as `bytes`, `str`, or any type that JSON can be
 read into, by msgspec or by the type's own `model_validate_json` (pydantic). A body that cannot be read will never be:
-it is a dead letter. What a handler returns is sent `to` a topic, before its message is acknowledged.
+it is a dead letter. What a handler returns is sent `to` a topic, before its message is acknowledged. A plain
+function is called in a thread.
 """
 
 from __future__ import annotations
@@ -21,31 +22,43 @@ from __future__ import annotations
 import inspect
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Self, TypeVar, get_type_hints
 
 import anyio
-import anyio.abc
+import anyio.to_thread
 import msgspec
 
 from trimq.client.client import Client, connect
-from trimq.client.model import DeadLetter, Received
+from trimq.client.model import EVERYTHING, DeadLetter, Filter, Received
+from trimq.client.pop_consumer import PopConsumer
+from trimq.client.push_consumer import PushConsumer
+from trimq.client.timing import open_background
+from trimq.errors import BadRequest
 
 __all__ = ["App"]
 
-F = TypeVar("F", bound=Callable[..., Awaitable[object]])
+F = TypeVar("F", bound=Callable[..., object])
 
 
 @dataclass(frozen=True, slots=True)
 class _Handler:
-    function: Callable[..., Awaitable[object]]
-    topic: str
+    function: Callable[..., object]
+    is_async: bool
+    filter: Filter
     to: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class _Group:
+    """A consumer group has one consumer, whatever its topics: what failed comes back to the group, not to a topic."""
+
     concurrency: int
     pop: bool
     options: dict[str, Any]  # those of `Client.subscribe` or `Client.pop`
+    handlers: dict[str, _Handler] = field(default_factory=dict, compare=False)
 
 
 class App:
@@ -53,7 +66,7 @@ class App:
 
     def __init__(self, namesrv: str | None = None, **connection: Any) -> None:  # Any: the arguments of `connect`
         self._connect = partial(connect, namesrv, **connection)
-        self._handlers: list[_Handler] = []
+        self._groups: dict[str, _Group] = {}
         self._client: Client | None = None
 
     @property
@@ -69,11 +82,18 @@ class App:
         """Have the function called for each message of `topic`, up to `concurrency` at a time.
 
         `to`: the topic for what it returns. `pop`: take messages one by one (`Client.pop`) instead of by queues.
-        Further options as `Client.subscribe` or `Client.pop`.
+        Further options as `Client.subscribe` or `Client.pop`. Handlers of one group share `concurrency`, and differ in
+        topic, `filter` and `to` only: else `BadRequest`.
         """
+        wanted = options.pop("filter", EVERYTHING)
 
         def decorate(function: F) -> F:
-            self._handlers.append(_Handler(function, topic, to, concurrency, pop, {"group": group, **options}))
+            asked = _Group(concurrency, pop, options)
+            known = self._groups.setdefault(group, asked)
+            if topic in known.handlers or known != asked:
+                clash = f"for {topic!r}" if topic in known.handlers else "with other options"
+                raise BadRequest(f"the group {group!r} has a handler {clash}", advice="give each a group of its own")
+            known.handlers[topic] = _Handler(function, inspect.iscoroutinefunction(function), wanted, to)
             return function
 
         return decorate
@@ -81,16 +101,21 @@ class App:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[Self]:
         """Handle messages for as long as the block runs; handlers that have begun then get five seconds to end."""
-        stop = anyio.Event()
-        async with self._connect() as self._client:
-            try:
-                async with anyio.create_task_group() as tasks:
-                    for handler in self._handlers:
-                        await tasks.start(self._consume, handler, stop)
-                    yield self
-                    stop.set()
-            finally:
-                self._client = None
+        async with self._connect() as client, open_background() as tasks, AsyncExitStack() as stack:
+            self._client = client
+            stack.callback(setattr, self, "_client", None)
+            consumers: list[PopConsumer | PushConsumer] = []
+            for name, group in self._groups.items():
+                topics = {topic: handler.filter for topic, handler in group.handlers.items()}
+                if group.pop:
+                    consumers.append(await stack.enter_async_context(client.pop(topics, group=name, **group.options)))
+                else:
+                    opening = client.subscribe(topics, group=name, **group.options)
+                    consumers.append(await stack.enter_async_context(opening))
+                await tasks.start(partial(consumers[-1].run, self._dispatch(group), concurrency=group.concurrency))
+            yield self
+            for consumer in consumers:
+                consumer.stop()
 
     @asynccontextmanager
     async def lifespan(self, _: object = None) -> AsyncIterator[None]:
@@ -107,24 +132,26 @@ class App:
             async with self.open():
                 await anext(aiter(signals))
 
-    async def _consume(self, handler: _Handler, stop: anyio.Event, *, task_status: anyio.abc.TaskStatus[None]) -> None:
-        opened = (self.mq.pop if handler.pop else self.mq.subscribe)(handler.topic, **handler.options)
-        readers = _readers(handler.function)
+    def _dispatch(self, group: _Group) -> Callable[[Received], Awaitable[None]]:
+        """The one handler of a consumer group: it calls the function for the message's topic."""
+        readers = {topic: _readers(handler.function) for topic, handler in group.handlers.items()}
+        threads = anyio.CapacityLimiter(group.concurrency)
 
         async def handle(message: Received) -> None:
-            result = await handler.function(*[read(message) for read in readers])
+            handler = group.handlers.get(message.topic)
+            if handler is None:  # a retry that an earlier version of the application has left
+                raise LookupError(f"the group has no handler for the topic {message.topic!r}")
+            call = partial(handler.function, *[read(message) for read in readers[message.topic]])
+            result = call() if handler.is_async else await anyio.to_thread.run_sync(call, limiter=threads)
+            if inspect.isawaitable(result):
+                result = await result
             if handler.to is not None and result is not None:
                 await self.mq.send(handler.to, _written(result))
 
-        async with anyio.create_task_group() as running:
-            async with opened as consumer:
-                await running.start(partial(consumer.run, handle, concurrency=handler.concurrency))
-                task_status.started()
-                await stop.wait()
-            running.cancel_scope.cancel()
+        return handle
 
 
-def _readers(function: Callable[..., Awaitable[object]]) -> list[Callable[[Received], object]]:
+def _readers(function: Callable[..., object]) -> list[Callable[[Received], object]]:
     """What makes the handler's arguments of a message."""
     hints = get_type_hints(function)
     return [_reader(hints.get(name, Received)) for name in inspect.signature(function).parameters]

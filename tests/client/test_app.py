@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from dataclasses import dataclass
 
 import anyio
@@ -95,3 +96,42 @@ def test_a_handler_that_has_begun_may_end(mq: BrokerThread) -> None:
 def test_without_running_there_is_no_client() -> None:
     with pytest.raises(RuntimeError, match="does not run"):
         App("127.0.0.1:1").mq  # noqa: B018
+
+
+@pytest.mark.trimq(broker={"delay_levels_ms": (50,) * 18})
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_in_one_group_a_failed_message_comes_back_to_its_own_handler(mq: BrokerThread, backend: str) -> None:
+    app = App(mq.namesrv)
+    calls: list[tuple[str, str, int]] = []
+
+    @app.on("orders", group="billing", start=trimq.Start.FIRST)
+    async def bill(message: trimq.Received) -> None:
+        calls.append(("bill", message.topic, message.attempt))
+        if message.attempt == 1:
+            raise trimq.Retry
+
+    @app.on("refunds", group="billing", start=trimq.Start.FIRST)
+    def refund(message: trimq.Received) -> None:
+        assert threading.current_thread() is not threading.main_thread()
+        calls.append(("refund", message.topic, message.attempt))
+
+    async def main() -> None:
+        async with app.open():
+            await app.mq.send("orders", b"lamp")
+            await app.mq.send("refunds", b"chair")
+            while len(set(calls)) < 3:  # noqa: ASYNC110
+                await anyio.sleep(0.01)
+            raise KeyError("comes out as it is")
+
+    with pytest.raises(KeyError):
+        anyio.run(main, backend=backend)
+    assert set(calls) == {("bill", "orders", 1), ("bill", "orders", 2), ("refund", "refunds", 1)}
+
+
+def test_handlers_that_cannot_share_a_group_are_refused() -> None:
+    app = App()
+    app.on("orders", group="billing")(print)
+    with pytest.raises(trimq.errors.BadRequest, match="has a handler for 'orders'"):
+        app.on("orders", group="billing", filter=trimq.Tag("paid"))(print)
+    with pytest.raises(trimq.errors.BadRequest, match="with other options"):
+        app.on("refunds", group="billing", ordered=True)(print)
