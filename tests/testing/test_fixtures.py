@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from pathlib import Path
+
 import anyio
 import pytest
 
@@ -30,3 +34,22 @@ def test_it_takes_settings_and_a_disk(mq: BrokerThread, tmp_path_factory: pytest
         with pytest.raises(trimq.errors.TrimqError):
             client.send("orders", b"longer than that")
     assert list(tmp_path_factory.getbasetemp().glob("trimq*/store/commitlog/*"))
+
+
+WRONG = """
+from trimq import Start, blocking
+
+def test_wrong(mq):
+    with blocking.connect(mq.namesrv) as client, client.subscribe("t", group="g", start=Start.FIRST) as orders:
+        client.send("t", b"lamp")
+        with next(orders) as order:
+            assert order.body == b"chair"
+"""
+
+
+def test_an_assertion_in_the_block_of_a_message_is_not_swallowed(tmp_path: Path) -> None:
+    (tmp_path / "test_wrong.py").write_text(WRONG)
+    done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "b'lamp' == b'chair'" in done.stdout
+    assert "handed the message back" in done.stdout

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -32,6 +34,27 @@ def _asked(request: pytest.FixtureRequest, *, disk: bool = False, broker: dict[s
     return given.get("disk", disk), given.get("broker", broker or {})
 
 
+@contextmanager
+def _assertions_count() -> Iterator[None]:
+    """A message's block takes any exception as "deliver it again": a test that asserts there could never fail."""
+    failed: list[AssertionError] = []
+
+    def note(record: logging.LogRecord) -> bool:
+        if record.exc_info and isinstance(record.exc_info[1], AssertionError):
+            failed.append(record.exc_info[1])
+        return True
+
+    log = logging.getLogger("trimq.client.model")
+    log.addFilter(note)
+    try:
+        yield
+    finally:
+        log.removeFilter(note)
+    if failed:
+        failed[0].add_note("This failed in a handler or a message's block, which handed the message back and went on.")
+        raise failed[0]
+
+
 @pytest.fixture
 def mq(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerThread]:
     """An empty broker for this test, on a real port and in memory: `trimq.connect(mq.namesrv)`."""
@@ -41,7 +64,7 @@ def mq(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory)
     disk, settings = _asked(request)
     directory: Path | None = tmp_path_factory.mktemp("trimq") if disk else None
     configure = BrokerConfig(broker_name="standalone", cluster_name="standalone", **settings) if settings else None
-    with BrokerThread(directory, configure) as broker:
+    with _assertions_count(), BrokerThread(directory, configure) as broker:
         yield broker
 
 
@@ -51,5 +74,5 @@ def mq_cluster(request: pytest.FixtureRequest) -> Iterator[ClusterThread]:
     from trimq.testing.cluster import ClusterThread
 
     _, settings = _asked(request)
-    with ClusterThread(broker=settings) as cluster:
+    with _assertions_count(), ClusterThread(broker=settings) as cluster:
         yield cluster
