@@ -17,9 +17,16 @@ asynchronous client. Where a cancel scope would set a deadline there, calls take
 
 from __future__ import annotations
 
+import atexit
+import inspect
+import os
 import ssl
+import sys
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager
+from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
+from contextvars import Context
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -27,7 +34,6 @@ from types import TracebackType
 from typing import Any, Literal, Self, TypeVar, TypeVarTuple, cast
 
 import anyio
-import anyio.from_thread
 import anyio.to_thread
 from anyio.from_thread import BlockingPortal
 
@@ -68,6 +74,7 @@ from trimq.client.request_reply import Reply
 from trimq.client.routes import Route
 from trimq.client.transactions import Outcome
 from trimq.client.transactions import Transaction as AsyncTransaction
+from trimq.errors import BadRequest
 from trimq.message.allocation import (
     Averagely,
     AveragelyByCircle,
@@ -111,6 +118,7 @@ __all__ = [
     "Tag",
     "Transaction",
     "connect",
+    "shared",
 ]
 
 
@@ -124,9 +132,23 @@ class Portal:
     def __init__(self, portal: BlockingPortal) -> None:
         self.portal = portal
         """For what does not wait for its end."""
+        self._pid = os.getpid()
+
+    @property
+    def has_thread(self) -> bool:
+        """False in a forked process and while Python ends: whoever waited for the thread would wait for ever."""
+        return self._pid == os.getpid() and not sys.is_finalizing()
+
+    def _check(self) -> None:
+        if self._pid != os.getpid():
+            raise BadRequest(
+                "this client was opened before the process forked, and its thread stayed behind",
+                advice="connect in each process, or call blocking.shared() where a client is needed",
+            )
 
     def call(self, work: Callable[[], Awaitable[T]], timeout: float | None = None) -> T:
         """Await `work`. Raises `TimeoutError` when it takes longer than `timeout` seconds."""
+        self._check()
         if timeout is None:
             return self.portal.call(work)
 
@@ -138,11 +160,19 @@ class Portal:
 
     def act(self, act: Callable[[*Ts], T], *args: *Ts) -> T:
         """Call a plain function: what it touches belongs to the loop's thread."""
+        self._check()
         return self.portal.call(act, *args)
 
-    def open(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
+    @contextmanager
+    def open(self, manager: AbstractAsyncContextManager[T]) -> Iterator[T]:
         """An `async with` block, entered and left from here."""
-        return self.portal.wrap_async_context_manager(manager)
+        self._check()
+        with ExitStack() as stack:
+            try:
+                yield stack.enter_context(self.portal.wrap_async_context_manager(manager))
+            finally:
+                if not self.has_thread:
+                    stack.pop_all()
 
     def iterate(self, items: AsyncIterator[T]) -> Iterator[T]:
         """The items of an asynchronous iterator, each asked for when it is wanted."""
@@ -151,8 +181,39 @@ class Portal:
         async def following() -> object:
             return await anext(items, end)
 
-        while (item := self.portal.call(following)) is not end:
+        while (item := self.call(following)) is not end:
             yield cast(T, item)
+
+
+@contextmanager
+def _open_portal() -> Iterator[Portal]:
+    """An event loop in a thread, for the length of the block. AnyIO's own would wait for a thread that is gone."""
+    started: Future[BlockingPortal] = Future()
+
+    async def serve() -> None:
+        async with BlockingPortal() as portal:
+            started.set_result(portal)
+            await portal.sleep_until_stopped()
+
+    def run() -> None:
+        try:
+            Context().run(anyio.run, serve)
+        except BaseException as error:  # once it has started, its callers get the errors
+            if not started.done():
+                started.set_exception(error)
+
+    thread = threading.Thread(target=run, name="trimq", daemon=True)
+    thread.start()
+    portal = Portal(started.result())
+    failed = True
+    try:
+        yield portal
+        failed = False
+    finally:
+        if portal.has_thread:
+            with suppress(RuntimeError):  # it has stopped by itself
+                portal.portal.call(portal.portal.stop, failed)
+            thread.join()
 
 
 class SendStream:
@@ -478,6 +539,10 @@ class PushConsumer:
 
     def run(self, handler: Callable[[Received], object], *, concurrency: int = 20) -> None:
         """Call `handler` in worker threads, up to `concurrency` at a time, until interrupted or the block is left."""
+        if inspect.iscoroutinefunction(handler):
+            raise BadRequest(
+                "the handler is an async function, which nobody would await", advice="write `def`, or use trimq.connect"
+            )
 
         async def in_thread(message: AsyncReceived) -> None:
             await anyio.to_thread.run_sync(handler, Received(message, self._portal), limiter=limiter)
@@ -728,7 +793,7 @@ def connect(
     tls: bool | str | ssl.SSLContext | None = None,
 ) -> Iterator[Client]:
     """Open a client, with a thread of its own, for the length of the block; arguments as `trimq.connect`."""
-    with anyio.from_thread.start_blocking_portal("asyncio") as portal:
+    with _open_portal() as portal:
         opening = asynchronous.connect(
             namesrv,
             default_timeout=default_timeout,
@@ -738,5 +803,26 @@ def connect(
             secret=secret,
             tls=tls,
         )
-        with portal.wrap_async_context_manager(opening) as client:
-            yield Client(client, Portal(portal))
+        with portal.open(opening) as client:
+            yield Client(client, portal)
+
+
+_shared: dict[tuple[int, str], Client] = {}
+_sharing: dict[int, threading.Lock] = {}
+"""Both by process: a fork copies clients without their threads, and may copy a lock that is held."""
+
+
+def shared(namesrv: str | Sequence[str] | None = None, **connection: Any) -> Client:  # Any: the arguments of `connect`
+    """This process's client for these arguments, opened by the first call and closed when Python ends.
+
+    For code that has no place for a `with` block: views of Django or Flask, also in workers that were forked.
+    """
+    pid = os.getpid()
+    key = (pid, repr((namesrv or os.environ.get(asynchronous.NAMESRV_ADDR), sorted(connection.items()))))
+    with _sharing.setdefault(pid, threading.Lock()):
+        if key not in _shared:
+            stack = ExitStack()
+            _shared[key] = stack.enter_context(connect(namesrv, **connection))
+            # Left with an error, so that a consumer that a daemon thread has open is cancelled, not waited for.
+            atexit.register(stack.__exit__, RuntimeError, RuntimeError("Python ends"), None)
+        return _shared[key]

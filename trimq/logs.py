@@ -1,4 +1,4 @@
-"""Log lines of the servers: one line per event, a constant phrase, then the facts as `key=value`.
+"""Log lines: one line per event, a constant phrase, then the facts as `key=value`.
 
 Code logs `log.info("leader elected", extra={"term": 7})`; the standard formatter would print the phrase and swallow
 the facts. Applications that embed the library keep their own logging set-up: only `__main__` modules call `setup`.
@@ -12,7 +12,7 @@ from typing import Final, TextIO
 
 import trio
 
-__all__ = ["FactsFormatter", "ThrottledLog", "setup"]
+__all__ = ["FactsFormatter", "ThrottledLog", "library_log", "setup"]
 
 
 _STANDARD = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {"message", "asctime", "taskName"}
@@ -28,9 +28,25 @@ class FactsFormatter(logging.Formatter):
         super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        facts = " ".join(f"{key}={_text(value)}" for key, value in vars(record).items() if key not in _STANDARD)
-        line = super().formatMessage(record)
-        return f"{line}  {facts}" if facts else line
+        return _with_facts(super().formatMessage(record), record)
+
+
+def library_log(name: str) -> logging.Logger:
+    """The log of a module that runs in applications: its warnings have their facts in the text, for any formatter."""
+    log = logging.getLogger(name)
+    log.addFilter(_spell_out)
+    return log
+
+
+def _spell_out(record: logging.LogRecord) -> bool:
+    if record.levelno >= logging.WARNING:
+        record.msg, record.args = _with_facts(record.getMessage(), record), ()
+    return True
+
+
+def _with_facts(line: str, record: logging.LogRecord) -> str:
+    facts = " ".join(f"{key}={_text(value)}" for key, value in vars(record).items() if key not in _STANDARD)
+    return line if line.endswith(facts) else f"{line}  {facts}"
 
 
 def _text(value: object) -> str:

@@ -29,7 +29,6 @@ or by an advisory lock, which does not hold up those who put messages in.
 from __future__ import annotations
 
 import json
-import logging
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing
@@ -48,6 +47,7 @@ from trimq.client.model import Message, Queue, from_ms, to_ms
 from trimq.client.routes import Route, interleave, pick_by_key
 from trimq.client.timing import open_background
 from trimq.errors import BadRequest, NoRoute, TrimqError
+from trimq.logs import library_log
 from trimq.remoting.system import SystemClock
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 __all__ = ["FailedRow", "Relay", "create", "failed", "forget", "open_relay", "pending", "put"]
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 T = TypeVar("T")
 

@@ -16,7 +16,6 @@ Letting go commits first, then gives the lock back, so that the next owner begin
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -35,6 +34,7 @@ from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
 from trimq.client.timing import side_by_side
 from trimq.errors import TrimqError
+from trimq.logs import library_log
 from trimq.message.allocation import Averagely, Strategy
 from trimq.message.names import retry_topic
 
@@ -51,7 +51,7 @@ __all__ = [
 ]
 
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 LOCK_RENEW_S = 20.0
 LOCK_TRUST_S = 30.0
@@ -164,6 +164,8 @@ class Shares:
         """Broadcast: every member reads every queue."""
         self._members: dict[str, list[str]] = {}
         """Replica group to the members that it knows, for the length of one `change`."""
+        self._crowded: set[str] = set()
+        """Topics of which the log has said that this member has no queue."""
 
     async def change(self, topics: Mapping[str, bool], held: frozenset[Queue]) -> Change:
         """Compare what should be ours with what is. `topics` says of each whether its absence matters."""
@@ -192,8 +194,20 @@ class Shares:
             if members is None:
                 members = self._members[group.name] = await self._ask(group.name)
             if self._instance.client_id in members:
-                return tuple(allocate(self._strategy, queues, members, self._instance.client_id))
+                share = tuple(allocate(self._strategy, queues, members, self._instance.client_id))
+                if not share and len(members) > len(queues):
+                    self._warn_crowded(topic, len(members), len(queues))
+                return share
         return None
+
+    def _warn_crowded(self, topic: str, members: int, queues: int) -> None:
+        if topic not in self._crowded and topic != retry_topic(self._group):
+            self._crowded.add(topic)
+            log.warning(
+                "this member gets nothing, since its group has more members than the topic has queues:"
+                " add queues with admin.create_topic(topic, queues=...), or share single messages with pop()",
+                extra={"topic": topic, "group": self._group, "members": members, "queues": queues},
+            )
 
     async def _ask(self, group: str) -> list[str]:
         try:
@@ -260,6 +274,8 @@ class Assignment:
         self._joined_ms: dict[str, int] = {}
         """When the first assignment of a topic was there. A queue that is taken up later begins there if `start` says
         "the end": what was sent since is for this group."""
+        self._skipped: set[str] = set()
+        """Topics of which the log has said that the group begins behind their messages."""
         self._one_at_a_time = anyio.Lock()
         """Held by whoever rebalances."""
         self._shares = Shares(instance, self._api, group, options.allocation, everything=options.broadcast)
@@ -470,6 +486,14 @@ class Assignment:
         if not provisional:  # else there is nobody to commit it; the offset store does when there is
             await self._api.commit(self._group, queue, offset)
             self._offsets.assume(queue, offset)
+        if offset and self._start is Start.LAST and queue.topic not in self._skipped:
+            self._skipped.add(queue.topic)
+            log.warning(
+                "a new consumer group begins behind the messages that are there, unless it starts at Start.FIRST;"
+                " to get them now: trimq admin consumer reset -g %s -t %s --to first",
+                self._group,
+                queue.topic,
+            )
         return offset
 
     async def _start_of(self, queue: Queue) -> int:

@@ -17,7 +17,6 @@ requests in flight are asked for a sign of life each second and closed when ther
 
 from __future__ import annotations
 
-import logging
 import random
 import ssl
 from collections.abc import AsyncIterator, Callable
@@ -33,6 +32,7 @@ from trimq.client.timing import Backoff, deadline_for, open_background
 from trimq.client.tracing import Tracer
 from trimq.env import Clock, Network
 from trimq.errors import BrokerError, Busy, Denied, Disconnected, NoRoute, TrimqError
+from trimq.logs import library_log
 from trimq.remoting.address_page import REFRESH_S, fetch_addresses
 from trimq.remoting.client import Channel, RemotingClient, open_remoting_client
 from trimq.remoting.websocket import SCHEMES
@@ -45,7 +45,7 @@ from trimq.wire.signature import Credentials
 
 __all__ = ["Consuming", "Instance", "Link", "Links", "open_instance", "refusal"]
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 
 HELLO_S = 1.0

@@ -6,11 +6,11 @@ queue at a time. A message that was not processed goes back to the brokers, or i
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
+from inspect import isawaitable
 from typing import Generic, TypeVar
 
 import anyio
@@ -25,10 +25,11 @@ from trimq.client.queue_reader import Holding, Reader
 from trimq.client.request_reply import send_reply
 from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, TrimqError
+from trimq.logs import library_log
 
 __all__ = ["DEAD_LETTER", "Delivery", "InProcess", "Offered", "Retries", "check_concurrency", "run_handlers"]
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 CLOSE_GRACE_S = 5.0
 """How long leaving a consumer's block waits for messages that are being processed."""
@@ -55,7 +56,15 @@ async def run_handlers(
     async def worker() -> None:
         async for message in messages:
             async with message:
-                await handler(message)
+                handling = handler(message)
+                try:
+                    await handling
+                except TypeError:
+                    if isawaitable(handling):
+                        raise
+                    raise BadRequest(
+                        "the handler is a plain function", advice="write `async def`, or use trimq.blocking"
+                    ) from None
 
     async with anyio.create_task_group() as tasks:
         for _ in range(concurrency):
@@ -77,6 +86,11 @@ class InProcess(Generic[K, V]):
         self.held.pop(key, None)
         if not self.held:
             self._quiet.set()
+
+    @property
+    def was_used(self) -> bool:
+        """Whether a block was ever entered."""
+        return bool(self.held) or self._quiet.is_set()
 
     async def let_end(self) -> None:
         """Wait a little for them."""
@@ -198,6 +212,8 @@ QUEUE_ROOM_MIN = 8
 
 REDELIVER_S = 1.0
 """An ordered queue waits so long before it offers a failed message again (RocketMQ's suspendCurrentQueueTimeMillis)."""
+UNACKNOWLEDGED_S = 30.0
+"""A program that has taken its first message, and does nothing about it for so long, is told how to acknowledge."""
 RETRY_MAX = timedelta(seconds=DELAY_LEVELS_S[-1])
 """A message that is handed back waits in a delay level."""
 
@@ -226,6 +242,9 @@ class Delivery:
         self._settled = anyio.Event()
         self._bytes_held = 0
         self._paused: set[Queue] = set()
+        self._first: Received | None = None
+        """The first message that came, while it is open whether the program acknowledges."""
+        self._any_came = False
 
     # For the consumer
 
@@ -253,6 +272,23 @@ class Delivery:
             reader.scope.cancel()
         self.offered.close()
 
+    def warn_unacknowledged(self) -> None:
+        """Say once that the program has taken a message and knows nothing of acknowledging, if that is so."""
+        first, self._first = self._first, None
+        if first is None or self.in_process.was_used or self.offered.closed or first in self.offered.ready:
+            return
+        process = _holding(first).process
+        if not process.dropped and not process.is_finished(first.offset):
+            log.warning(
+                "messages are taken and not acknowledged, so they come again and the consumer soon stands still:"
+                " handle each in `async with message:` (blocking: `with message:`), or call its ack()",
+                extra={"topic": first.topic, "group": self._options.group},
+            )
+
+    async def _watch_first(self) -> None:
+        await anyio.sleep(UNACKNOWLEDGED_S)
+        self.warn_unacknowledged()
+
     def _nudge_all(self) -> None:
         for reader in self._readers.values():
             reader.nudge()
@@ -275,6 +311,9 @@ class Delivery:
         )
 
     def arrived(self, holding: Holding, messages: list[Received]) -> None:
+        if not self._any_came and messages:
+            self._any_came, self._first = True, messages[0]
+            self._tasks.start_soon(self._watch_first)
         self._running.pulled(holding.reader, len(messages))
         self._bytes_held += sum(len(message.body) for message in messages)
         if not self._options.ordered:
@@ -392,6 +431,7 @@ class Delivery:
             if not holding.process.dropped and not holding.leaving:
                 self.offered.offer([replace(message, attempt=message.attempt + 1 if attempt is None else attempt)])
 
+        self._first = None
         self._tasks.start_soon(later)
         await anyio.lowlevel.checkpoint()
 

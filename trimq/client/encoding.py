@@ -10,15 +10,15 @@ shows its original topic again.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import msgspec
 
 from trimq.client.model import Filter, Home, Message, Queue, Received, Tag, to_ms
 from trimq.client.telemetry import carried
 from trimq.errors import BadRequest, RecordError
+from trimq.logs import library_log
 from trimq.message.batch import ELEMENT_OVERHEAD, BatchElement, encode_batch
 from trimq.message.compression import compress, decompress
 from trimq.message.ids import offset_message_id
@@ -40,7 +40,7 @@ __all__ = [
     "send_fields",
 ]
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 BODY_BYTES_MAX = 4 * 1024 * 1024
 """RocketMQ's maxMessageSize."""
@@ -82,14 +82,37 @@ def prepare(message: Message, compress_over: int, method: str = "zlib", *, half_
     """
     body = message.body
     if not isinstance(body, bytes):
-        raise BadRequest(f"the body is {type(body).__name__}, not bytes", advice="encode it, for example .encode()")
-    properties = _properties(message)
+        raise BadRequest(
+            f"the body is {type(body).__name__}, not bytes",
+            advice="encode it: text.encode(), json.dumps(value).encode()",
+        )
+    try:
+        properties = _properties(message)
+    except (TypeError, AttributeError):
+        _check_types(message)
+        raise
     sys_flag = 0
     if half_of:
         properties += f"\x02TRAN_MSG\x01true\x02PGROUP\x01{half_of}"
         sys_flag = TRANSACTION_PREPARED
     body, bits = pack_body(body, compress_over, method)
     return Outgoing(message, body, properties, sys_flag | bits)
+
+
+def _check_types(message: Message) -> None:
+    """Raises `BadRequest` for a field of the wrong type. For a message that could not be encoded: others do not pay."""
+    keys = message.keys if isinstance(message.keys, list | tuple) else [message.keys]
+    fields: list[tuple[str, object, type, str]] = [
+        ("delay", message.delay, timedelta, "timedelta(seconds=...)"),
+        ("at", message.at, datetime, "datetime.fromtimestamp(...)"),
+        ("tag", message.tag, str, "str(...)"),
+        ("order_key", message.order_key, str, "str(...)"),
+        *(("a key", key, str, "str(...)") for key in keys),
+        *((f"the property {name!r}", value, str, "str(...)") for name, value in message.properties.items()),
+    ]
+    for name, value, wanted, how in fields:
+        if value is not None and not isinstance(value, wanted):
+            raise BadRequest(f"{name} is {type(value).__name__}, not {wanted.__name__}", advice=f"pass {how}") from None
 
 
 def prepare_stored(properties: Mapping[str, str]) -> str:

@@ -25,7 +25,6 @@ its own: one that takes any arguments and hands them on costs as much again.
 
 from __future__ import annotations
 
-import logging
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
@@ -36,6 +35,8 @@ from types import TracebackType
 from typing import Any, Protocol, Self, TypeAlias, TypeVar
 
 from trimq.client.telemetry import attach, detach
+from trimq.errors import BadRequest
+from trimq.logs import library_log
 from trimq.message.ids import IdSource, host_text, new_message_id, set_default_source
 from trimq.message.properties import CORRELATION_ID, REPLY_TO_CLIENT
 from trimq.remoting.system import SystemClock
@@ -61,7 +62,7 @@ __all__ = [
     "quick_init",
 ]
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 T = TypeVar("T")
 
@@ -229,6 +230,13 @@ Position: TypeAlias = "int | Start | datetime"
 """An offset, an end of the queue, or the first message stored at or after a time."""
 
 
+def _pause(after: object) -> timedelta:
+    """Refused where it is raised, a wrong pause fails one handler; where it is used, it would end the consumer."""
+    if not isinstance(after, timedelta):
+        raise BadRequest(f"after is {type(after).__name__}, not timedelta", advice="pass timedelta(seconds=...)")
+    return after
+
+
 class Retry(Exception):
     """Raise it in a message's block: deliver this message again, after a while.
 
@@ -238,7 +246,7 @@ class Retry(Exception):
 
     def __init__(self, reason: str = "", *, after: timedelta | None = None) -> None:
         super().__init__(reason)
-        self.after = after
+        self.after = None if after is None else _pause(after)
 
 
 class Suspend(Exception):
@@ -249,7 +257,7 @@ class Suspend(Exception):
 
     def __init__(self, reason: str = "", *, after: timedelta = timedelta(seconds=1)) -> None:
         super().__init__(reason)
-        self.after = after
+        self.after = _pause(after)
 
 
 class DeadLetter(Exception):

@@ -14,7 +14,6 @@ never silently a fresh beginning.
 from __future__ import annotations
 
 import json
-import logging
 import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -25,11 +24,12 @@ import anyio.to_thread
 from trimq.client.model import Queue
 from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, TrimqError
+from trimq.logs import library_log
 
 __all__ = ["COMMIT_EVERY_S", "LocalOffsets", "OffsetStore"]
 
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 
 class LocalOffsets:

@@ -81,19 +81,20 @@ class Questions:
         self._consumers.append(consumer)
         return lambda: self._consumers.remove(consumer)
 
-    def _of(self, group: str) -> list[Asked]:
+    def of(self, group: str) -> list[Asked]:
+        """This client's consumers in a group."""
         return [consumer for consumer in self._consumers if consumer.group == group]
 
     def _reset(self, addr: str, command: Command) -> Command | None:
         header = ResetClientHeader.from_ext(command.ext)
         offsets = {Queue(mq.topic, mq.brokerName, mq.queueId): at for mq, at in read_reset_body(command.body).items()}
-        for consumer in self._of(header.group):
+        for consumer in self.of(header.group):
             consumer._reset(offsets)
         return None if command.is_oneway else _answer(command)
 
     def _positions(self, addr: str, command: Command) -> Command:
         header = ConsumerStatusHeader.from_ext(command.ext)
-        consumers = self._of(header.group)
+        consumers = self.of(header.group)
         if not consumers:
             return _answer(command, ResponseCode.SYSTEM_ERROR, f"no consumer of group {header.group} here")
         table = {
@@ -106,13 +107,13 @@ class Questions:
 
     def _running_info(self, addr: str, command: Command) -> Command:
         group = command.ext.get("consumerGroup", "")
-        for consumer in self._of(group):
+        for consumer in self.of(group):
             return _answer(command, body=consumer._running_info().to_json())
         return _answer(command, ResponseCode.SYSTEM_ERROR, f"no consumer of group {group} here")
 
     def _consume(self, addr: str, command: Command) -> Command | None:
         group = command.ext.get("consumerGroup", "")
-        consumers = self._of(group)
+        consumers = self.of(group)
         if not consumers:
             return _answer(command, ResponseCode.SYSTEM_ERROR, f"no consumer of group {group} here")
         home = Direct(self._instance, addr, command, ordered=consumers[0]._ordered)

@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import datetime
 from functools import wraps
 from math import inf
 from typing import Concatenate, Literal, ParamSpec, TypeVar
 
-from trimq.client.model import EVERYTHING, Filter, Start
+from trimq.client.model import EVERYTHING, Filter, Sql, Start, Tag
 from trimq.client.transactions import Checker
 from trimq.errors import BadRequest
 from trimq.message.allocation import Averagely, Strategy
@@ -101,7 +101,7 @@ class Limits:
 class ConsumerOptions:
     """What push and pop consumers have in common."""
 
-    topic: str | Mapping[str, Filter]
+    topic: str | Sequence[str] | Mapping[str, Filter]
     _: KW_ONLY
     group: str
     filter: Filter = EVERYTHING
@@ -112,18 +112,23 @@ class ConsumerOptions:
     """`topic` and `filter` in one: what is wanted of each topic."""
 
     def __post_init__(self) -> None:
-        topics = {self.topic: self.filter} if isinstance(self.topic, str) else dict(self.topic)
+        named = [self.topic] if isinstance(self.topic, str) else self.topic
+        topics = dict(named) if isinstance(named, Mapping) else dict.fromkeys(named, self.filter)
         object.__setattr__(self, "topics", topics)
         check_group(self.group)
-        for topic in topics:
+        for topic, wanted in topics.items():
             check_topic(topic)
+            if not isinstance(wanted, Tag | Sql):
+                raise BadRequest(f"filter={wanted!r}", advice='say which kind: trimq.Tag("paid"), trimq.Sql("n > 1")')
+        if isinstance(self.start, str):
+            raise BadRequest(f"start={self.start!r}", advice="pass trimq.Start.FIRST, trimq.Start.LAST or a datetime")
         if not topics or self.max_attempts < 1:
             raise BadRequest(f"topics {sorted(topics)}, max_attempts {self.max_attempts}: one at least")
 
 
 @dataclass(frozen=True)
 class PushOptions(ConsumerOptions):
-    """`topic` is a name, or several with a filter each. `mode`: the members of a cluster share the messages; with
+    """`topic` is a name, several, or each with a filter. `mode`: the members of a cluster share the messages; with
     broadcast each gets all, and keeps its place in `offsets_file` if it has one. `ordered`: each queue's messages
     one at a time, in order. `start` (an end of the queue, or a time) counts for queues that this group has never
     read; a queue that appears later is always read from its first message. `limits`: how much it takes on at once
@@ -155,7 +160,7 @@ class PushOptions(ConsumerOptions):
 
 @dataclass(frozen=True)
 class PopOptions(ConsumerOptions):
-    """`topic` is a name, or several with a filter each; the filters of one group have to be equal. `invisible`:
+    """`topic` is a name, several, or each with a filter; the filters of one group have to be equal. `invisible`:
     seconds for which a message is nobody else's. `ordered`: the messages of one queue in order, nothing else of
     that queue meanwhile. `start` counts for queues that this group has never read. `max_attempts`: after so many
     failed attempts a message goes to the dead letters.

@@ -24,7 +24,6 @@ Tasks: one per replica group and topic, which asks for messages only while someb
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
@@ -45,6 +44,7 @@ from trimq.client.requests import BrokerApi, PopApi
 from trimq.client.routes import PERM_READ
 from trimq.client.timing import Backoff, open_background
 from trimq.errors import BadRequest, Disconnected, TrimqError
+from trimq.logs import library_log
 from trimq.message.pop import Handle
 from trimq.wire.body.heartbeat import ConsumerData
 from trimq.wire.body.pop import Popped
@@ -52,7 +52,7 @@ from trimq.wire.body.pop import Popped
 __all__ = ["Out", "Outstanding", "PopConsumer", "home_of", "open_pop_consumer"]
 
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 RETRY_S = (10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200)
 """Waits between attempts: RocketMQ's delay levels from 3 on."""

@@ -34,11 +34,14 @@ from trimq.client.queue_reader import Holding, Reader
 from trimq.client.requests import filter_kind
 from trimq.client.timing import open_background
 from trimq.errors import BadRequest
+from trimq.logs import library_log
 from trimq.message.names import check_topic
 from trimq.wire.body.heartbeat import ConsumerData, SubscriptionData
 from trimq.wire.body.running import ConsumerRunningInfo
 
 __all__ = ["Changes", "PushConsumer", "describe", "open_push_consumer"]
+
+log = library_log(__name__)
 
 
 def describe(
@@ -286,6 +289,12 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
     On entry: queues assigned, so that what is sent from now on is delivered. On the way out: no new messages, handlers
     get five seconds to end, what is finished is committed, the group is left.
     """
+    if not options.broadcast and instance.feature(Questions).of(options.group):
+        log.warning(
+            "this client subscribes twice in one group, and counts as one member, so each consumer may get the other's"
+            " messages: subscribe once with all topics and use run(concurrency=...), or give each a group of its own",
+            extra={"group": options.group},
+        )
     async with open_background() as tasks:
         consumer = PushConsumer(instance, options, tasks)
         assignment = consumer._assignment
@@ -300,6 +309,7 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
                 if not options.ordered and not options.broadcast and options.limits.process_s != inf:
                     tasks.start_soon(consumer._delivery.watch_handlers)
                 yield consumer
+                consumer._delivery.warn_unacknowledged()
                 consumer.stop()
                 await consumer._delivery.in_process.let_end()
             finally:

@@ -16,7 +16,6 @@ cost is a few dictionary operations per message, whatever the order of finishing
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from datetime import timedelta
@@ -31,6 +30,7 @@ from trimq.client.requests import BrokerApi, Pulled
 from trimq.client.routes import LEADER_ID
 from trimq.client.timing import Backoff
 from trimq.errors import Disconnected, TrimqError
+from trimq.logs import library_log
 from trimq.wire.codes import ResponseCode
 
 __all__ = ["HOLD_S", "Holding", "ProcessQueue", "Reader", "Sink"]
@@ -102,7 +102,7 @@ class ProcessQueue:
         return True
 
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 HOLD_S = 15.0
 """How long a broker may hold a pull while nothing is new; RocketMQ's push consumer asks for the same."""

@@ -8,7 +8,6 @@ messages with it until their time is up. Source of codes, fields and answers: Ro
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -22,6 +21,7 @@ from trimq.client.model import Filter, Position, Queue, Sql, Start, Timed, from_
 from trimq.client.routes import DEFAULT_TOPIC, PERM_READ, PERM_WRITE, Route
 from trimq.client.timing import deadline_for
 from trimq.errors import BadRequest, Disconnected, TrimqError
+from trimq.logs import library_log
 from trimq.message.pop import (
     ANY_QUEUE,
     Handle,
@@ -56,7 +56,7 @@ from trimq.wire.headers.transaction import ListTimersHeader, ListTimersResponse,
 __all__ = ["ANONYMOUS", "BrokerApi", "PopApi", "Popped", "Pulled", "Standing"]
 
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 ANONYMOUS = "TRIMQ_PULL"
 """The consumer group named in pulls of whoever reads without one; it never commits."""

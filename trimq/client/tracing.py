@@ -9,7 +9,6 @@ cannot take traces as fast as they come, records are dropped and counted; an app
 
 from __future__ import annotations
 
-import logging
 import random
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -23,11 +22,12 @@ from trimq.client.encoding import is_postponed
 from trimq.client.model import Message, Receipt, Received
 from trimq.env import Clock
 from trimq.errors import TrimqError
+from trimq.logs import library_log
 from trimq.message.trace import Kind, consumed, sent
 
 __all__ = ["TRACE_GROUP", "Tracer", "run_tracer"]
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 TRACE_GROUP = "_INNER_TRACE_PRODUCER"
 HELD_MAX = 8_192

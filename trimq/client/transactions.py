@@ -18,7 +18,6 @@ goes on through failovers until the caller's deadline.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable, Mapping
 from datetime import timedelta
 from enum import IntEnum
@@ -31,6 +30,7 @@ from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import decode_records
 from trimq.client.model import EVERYTHING, Message, Queue, Receipt, Received, SendStatus, from_ms
 from trimq.errors import BadRequest, NotStored, ProtocolError, SendUnknown, TrimqError
+from trimq.logs import library_log
 from trimq.message.ids import parse_offset_message_id
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
@@ -38,7 +38,7 @@ from trimq.wire.headers.transaction import CheckTransactionHeader, EndTransactio
 
 __all__ = ["Checker", "Checks", "Outcome", "Transaction"]
 
-log = logging.getLogger(__name__)
+log = library_log(__name__)
 
 CHECKS_MAX = 256
 """Checks that run or wait at the same time; more are dropped, the broker asks again."""

@@ -1,0 +1,169 @@
+"""The mistakes of a first day are refused or warned of, in words that say what to do."""
+
+from __future__ import annotations
+
+import logging
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import trio
+
+import trimq
+from trimq import Start, blocking
+from trimq.client.encoding import prepare
+from trimq.client.options import PushOptions
+from trimq.errors import BadRequest
+from trimq.logs import FactsFormatter
+from trimq.sim import SimSettings, Simulation, simulate
+from trimq.standalone import BrokerThread
+
+simulated = simulate(seeds=1, settings=SimSettings(nodes=1))
+Warned = Callable[[], list[str]]
+
+
+@pytest.fixture
+def warned(caplog: pytest.LogCaptureFixture) -> Warned:
+    """The client's warnings, as a program without any set-up of logging prints them."""
+    return lambda: [
+        logging.Formatter().format(each)
+        for each in caplog.records
+        if each.name.startswith("trimq.client") and each.levelno >= logging.WARNING
+    ]
+
+
+@simulated
+async def test_right_programs_hear_nothing(sim: Simulation, warned: Warned) -> None:
+    async with sim.client() as mq, sim.client() as other:
+        async with mq.subscribe(["orders", "refunds"], group="early") as early:
+            await mq.send("orders", b"lamp")
+            await (await anext(early)).ack()
+            async with other.subscribe(["orders", "refunds"], group="early"):
+                pass
+        async with mq.subscribe("orders", group="idle", start=Start.FIRST):
+            await trio.sleep(1)
+        async with mq.subscribe("orders", group="slow", start=Start.FIRST) as slow, await anext(slow):
+            await trio.sleep(31)
+    assert warned() == []
+
+
+@simulated
+async def test_a_group_that_begins_behind_messages(sim: Simulation, warned: Warned) -> None:
+    async with sim.client() as mq:
+        await mq.admin.create_topic("orders")
+        for _ in range(8):
+            await mq.send("orders", b"lamp")
+        for _ in range(2):
+            async with mq.subscribe("orders", group="billing"):
+                pass
+    (line,) = warned()
+    assert "trimq admin consumer reset -g billing -t orders --to first" in line
+
+
+@pytest.mark.parametrize("stays_s", [0, 31])
+@simulated
+async def test_messages_that_nobody_acknowledges(sim: Simulation, warned: Warned, stays_s: int) -> None:
+    async with sim.client() as mq, mq.subscribe("orders", group="billing") as orders:
+        await mq.send("orders", b"lamp")
+        await anext(orders)
+        await trio.sleep(stays_s)
+        assert len(warned()) == bool(stays_s)
+    (line,) = warned()
+    assert "`async with message:`" in line
+
+
+@simulated
+async def test_more_members_than_queues(sim: Simulation, warned: Warned) -> None:
+    async with sim.client() as mq, sim.client() as other:
+        await mq.admin.create_topic("orders", queues=1)
+        async with mq.subscribe("orders", group="billing"), other.subscribe("orders", group="billing"):
+            await trio.sleep(3)
+    (line,) = warned()
+    assert line.endswith("pop()  topic=orders group=billing members=2 queues=1")
+
+
+@simulated
+async def test_one_client_twice_in_a_group(sim: Simulation, warned: Warned, caplog: pytest.LogCaptureFixture) -> None:
+    async with sim.client() as mq, mq.subscribe("orders", group="billing"), mq.subscribe("orders", group="billing"):
+        (line,) = warned()
+    assert "subscribes twice" in line
+    (record,) = [each for each in caplog.records if each.getMessage() == line]
+    assert FactsFormatter().format(record).count("group=billing") == 1
+
+
+@pytest.mark.parametrize(
+    ("handler", "told"),
+    [(lambda message: None, "write `async def`"), (lambda message: trimq.Retry(after=5), "timedelta(seconds=...)")],
+)
+@simulated
+async def test_a_wrong_handler_fails_with_advice(sim: Simulation, warned: Warned, handler: Any, told: str) -> None:
+    async with sim.client() as mq, mq.subscribe("orders", group="billing") as orders:
+        await mq.send("orders", b"lamp")
+        with trio.move_on_after(1):
+            await orders.run(handler)
+    (line,) = warned()
+    assert told in line
+
+
+@pytest.mark.parametrize(
+    ("fields", "told"),
+    [
+        ({"delay": 5}, "delay is int, not timedelta"),
+        ({"at": 1.5}, "at is float, not datetime"),
+        ({"keys": [42]}, "a key is int"),
+        ({"keys": 42}, "a key is int"),
+        ({"order_key": 42}, "order_key is int"),
+        ({"properties": {"price": 15}}, "'price' is int"),
+    ],
+)
+def test_a_field_of_the_wrong_type_is_named(fields: dict[str, Any], told: str) -> None:
+    with pytest.raises(BadRequest, match=told):
+        prepare(trimq.Message(topic="orders", body=b"", **fields), 4096)
+
+
+@pytest.mark.parametrize(("options", "told"), [({"filter": "paid"}, "trimq.Tag"), ({"start": "first"}, "Start.FIRST")])
+def test_an_option_as_text_is_refused(options: dict[str, Any], told: str) -> None:
+    with pytest.raises(BadRequest, match=told):
+        PushOptions("orders", group="billing", **options)
+
+
+def test_an_async_handler_without_an_event_loop_is_refused(mq: BrokerThread) -> None:
+    async def bill(order: blocking.Received) -> None: ...
+
+    with (
+        blocking.connect(mq.namesrv) as client,
+        client.subscribe("orders", group="billing") as orders,
+        pytest.raises(BadRequest, match="nobody would await"),
+    ):
+        orders.run(bill)
+
+
+FORKING = """
+import os, sys
+from trimq import blocking, errors
+
+def client():
+    return blocking.shared(sys.argv[1], default_timeout=120)
+
+before = client()
+assert client() is before
+before.send("orders", "before", order_key="k")
+never_left = [blocking.connect(sys.argv[1]), before.pull()]
+for each in never_left:
+    each.__enter__()
+if os.fork() == 0:
+    try:
+        before.send("orders", "lost")
+    except errors.BadRequest as error:
+        print("forked" in str(error), client().send("orders", "child", order_key="k").offset)
+else:
+    print(os.wait()[1], before.send("orders", "parent", order_key="k").offset)
+"""
+
+
+def test_each_forked_process_has_its_shared_client_and_all_end(mq: BrokerThread) -> None:
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORKING, mq.namesrv]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    assert (done.returncode, done.stdout.splitlines(), done.stderr) == (0, ["True 1", "0 2"], "")
