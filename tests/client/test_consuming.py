@@ -112,10 +112,12 @@ def test_a_message_that_hangs_stops_its_queue_at_the_span(backend: str, namesrv:
                 await fill(mq, topic, 400)
                 hangs = await anext(consumer)
                 seen = 0
-                with anyio.move_on_after(1.0):
+                with anyio.move_on_after(30) as reading:
                     async for message in consumer:
                         async with message:
                             seen += 1
+                        if seen == 60:  # now for what must not come
+                            reading.deadline = anyio.current_time() + 1
                 assert 60 <= seen < 200
                 assert set(consumer.positions().values()) >= {0}
                 await hangs.ack()

@@ -103,8 +103,9 @@ def test_what_is_cancelled_comes_again_when_its_time_is_up(backend: str, namesrv
         topic, group = fresh("jobs"), fresh("workers")
         async with trimq.connect(namesrv) as mq, mq.pop(topic, group=group, invisible=0.5) as jobs:
             await mq.send(topic, b"job")
-            with anyio.move_on_after(0.1):
+            with anyio.CancelScope() as scope:
                 async with await anext(jobs):
+                    scope.cancel()
                     await anyio.sleep_forever()
             async with await anext(jobs) as job:
                 assert (job.body, job.attempt) == (b"job", 2)
