@@ -54,6 +54,10 @@ class LiveConfig(Feature):
         self._state.on_settings.append(self.changed)
         self.changed()
 
+    def value(self, key: str) -> object:
+        """What is in force of a key that may be changed."""
+        return getattr(self.now, _FIELDS[key])
+
     def changed(self) -> None:
         """The group's settings changed (or were recovered)."""
         self.now = in_force(self._config, self._state)

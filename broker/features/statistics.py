@@ -88,6 +88,8 @@ class Statistics:
         """(reader, queue) → the offset up to which bytes were added up."""
         self._sent_back: Counter[str] = Counter()
         self._looked_at = 0
+        self._last: tuple[float, int] | None = None
+        """When the last sample was taken, and the highest topic id then."""
 
     def data(self, name: str, key: str) -> BrokerStatsData | None:
         """What is known of `TOPIC_PUT_NUMS` of a topic, `GROUP_GET_NUMS` of `topic@group`, ...; None if nothing."""
@@ -117,10 +119,14 @@ class Statistics:
         self._put("BROKER_PUT_NUMS", self._cluster, now, self._counters.put_messages)
         self._put("BROKER_GET_NUMS", self._cluster, now, self._counters.get_messages)
         sized: dict[tuple[int, int], int] = {}
+        then, highest = self._last or (now, self._state.topics.highest)
+        self._last = now, self._state.topics.highest
         for info in list(self._state.topics.all()):
             await self._turn()
             keys = [key_of(info.tid, queue) for queue in range(max(info.read_queues, info.write_queues))]
             ends = {key: self._queues.next_offset(key) for key in keys}
+            if info.tid > highest:
+                self._begin(TOPIC_PUT, info.name, then, TOPIC, ends)
             self._put(TOPIC_PUT, info.name, now, sum(ends.values()))
             self._grow("TOPIC_PUT_SIZE", info.name, now, await self._bytes(TOPIC, ends, sized))
         for group in list(self._state.groups.all()):
@@ -128,6 +134,8 @@ class Statistics:
                 await self._turn()
                 if (read := self._state.topics.by_id.get(tid)) is not None:
                     key = f"{read.name}@{group.name}"
+                    if tid > highest:
+                        self._begin(GROUP_GET, key, then, group.gid, offsets)
                     self._put(GROUP_GET, key, now, sum(offsets.values()))
                     self._grow("GROUP_GET_SIZE", key, now, await self._bytes(group.gid, offsets, sized))
         self._sized = sized
@@ -138,6 +146,13 @@ class Statistics:
                 self._put(SENT_BACK, key, now, total)
         for gone in [key for key, item in self._items.items() if item.minute[-1][0] != now]:
             del self._items[gone]
+
+    def _begin(self, name: str, key: str, then: float, reader: int, queues: Mapping[int, int]) -> None:
+        """A topic that is younger than the last sample had nothing then: its first messages count, too."""
+        for each in (name, name.replace("_NUMS", "_SIZE")):
+            self._items.pop((each, key), None)  # of a deleted topic with the same name
+            self._put(each, key, then, 0)
+        self._sized.update({(reader, queue): 0 for queue in queues})
 
     async def _turn(self) -> None:
         self._looked_at += 1

@@ -225,7 +225,7 @@ async def test_statistics_count_what_topics_took_and_groups_finished(autojump_cl
         await consumed(user, "T", 0, 11)
         await trio.sleep(SAMPLE_S + 1)
         put = body(await user.ask(Code.VIEW_BROKER_STATS_DATA, {"statsName": "TOPIC_PUT_NUMS", "statsKey": "T"}))
-        assert put["statsMinute"]["sum"] == 20
+        assert put["statsMinute"]["sum"] == 21, "also what came before its first sample"
         assert 0.9 <= put["statsMinute"]["tps"] <= 2.1
         got = body(await user.ask(Code.VIEW_BROKER_STATS_DATA, {"statsName": "GROUP_GET_NUMS", "statsKey": "T@g"}))
         assert got["statsDay"]["sum"] == 0, "its first sample is the beginning"
@@ -251,14 +251,14 @@ async def test_statistics_weigh_messages_and_count_what_came_back(autojump_clock
         await trio.sleep(SAMPLE_S)
         for size in (100, 300):
             await user.send("T", b"x" * size)
-        stored = messages(await user.pull("T", 0, 1))
+        stored = messages(await user.pull("T", 0, 0))
         sizes = [message.stored_bytes for message in stored]
         await consumed(user, "T", 0, 2)
         back = {"offset": str(stored[0].position), "group": "g", "delayLevel": "0", "originTopic": "T"}
         assert (await user.ask(Code.CONSUMER_SEND_MSG_BACK, back)).code == 0
         await trio.sleep(SAMPLE_S + 1)
-        assert await minute("TOPIC_PUT_SIZE", "T") == (sum(sizes), sum(sizes) / 2)
-        assert await minute("GROUP_GET_SIZE", "T@g") == (sizes[0], sizes[0])
+        assert await minute("TOPIC_PUT_SIZE", "T") == (sum(sizes), sum(sizes) / 3)
+        assert await minute("GROUP_GET_SIZE", "T@g") == (sum(sizes[:2]), sum(sizes[:2]) / 2)
         assert await minute("SNDBCK_PUT_NUMS", "T@g") == (1, 1.0)
 
 

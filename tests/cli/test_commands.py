@@ -202,3 +202,19 @@ def test_long_work_shows_its_progress_on_a_terminal_only(monkeypatch: pytest.Mon
         with progress("sending", 4) as moved:
             moved(3)
         assert ("sending" in stream.getvalue()) is shown
+
+
+@pytest.mark.parametrize("width", [40, 41, 60])
+def test_a_table_fits_the_terminal_and_its_ids_stay_whole(width: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    terminal, row = _Terminal(), ["7F" * 16, "t" * width, "1", "2"]
+    monkeypatch.setattr(sys, "stdout", terminal)
+    monkeypatch.setenv("COLUMNS", "80")
+    print_table(["id", "topic", "a", "b"], [row])
+    shown = click.unstyle(terminal.getvalue())
+    assert max(map(len, shown.splitlines())) <= 80
+    assert set(row) <= set(shown.split())
+
+
+def test_a_shell_completes_commands() -> None:
+    asked = {"_TRIMQ_COMPLETE": "bash_complete", "COMP_WORDS": "trimq admin purge", "COMP_CWORD": "2"}
+    assert CliRunner().invoke(main, env=asked).stdout == "plain,purgeTopic\n"

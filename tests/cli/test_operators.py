@@ -332,7 +332,7 @@ async def test_traffic_is_what_came_and_went_since_it_is_counted(autojump_clock:
             await user.send("T", b"x")
         await trio.sleep(SAMPLE_S + 1)
         (row,) = await traffic(session, "T", await session.leaders())
-        assert row == Traffic("T", None, 0, row.in_per_s, 0.0, 20, 0)
+        assert row == Traffic("T", None, 0, row.in_per_s, 0.0, 21, 0)
         assert 0.9 <= row.in_per_s <= 2.1
 
 

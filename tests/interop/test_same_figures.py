@@ -12,6 +12,7 @@ import trio
 from click.testing import CliRunner
 
 import trimq
+from tests.cli.test_truth import ours, walk
 from tests.interop import java_home
 from tests.interop.bench import cluster_for_clients
 from tests.interop.java_home import NotToBeHad, Program
@@ -81,3 +82,24 @@ def test_both_tools_tell_the_truth(tmp_path: Path) -> None:
         assert {(name, int(number), address) for name, number, address in listed} == brokers
         assert {row["topic"] for row in told(at, "topicList")} >= {"T"}
         assert rows(tool, at, "topicList", r"^(T)$") == [("T",)]
+
+
+def test_mqadmin_says_the_same_at_every_step(tmp_path: Path) -> None:
+    try:
+        java_home.built()
+    except NotToBeHad as reason:
+        pytest.skip(str(reason))
+    asked: set[str] = set()
+    with java_home.driver("client5", "", tmp_path) as java:
+        tool = java.admin()
+        tool.until("ready", 30)
+
+        def ask(form: str, words: list[str]) -> str:
+            if form != "mqadmin":
+                return ours(form, words)
+            asked.add(words[0])
+            return _ask(tool, [word for word in words if word != "--yes"])
+
+        trio.run(walk, tmp_path / "store", "mqadmin", ask)
+    print(f"{len(asked)} commands")
+    assert len(asked) >= 30

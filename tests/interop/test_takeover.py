@@ -6,13 +6,15 @@ import json
 import shutil
 from collections import Counter
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 import trio
 
 import trimq
-from tests.backup.test_backup import run
+from tests.backup.test_backup import run, waiting
+from tests.broker.support import User
 from tests.interop.apache import Apache, apache
 from tests.interop.java_home import NotToBeHad
 from tests.support.processes import local_cluster
@@ -117,6 +119,15 @@ def test_a_backup_of_rocketmq_is_restored_here_and_there(servers: Apache, tmp_pa
                 for number in range(3000):
                     await stream.send(trimq.Message(topic="orders", body=b"%d" % number, keys=[f"k{number}"]))
             await reader.commit({queue: 100 + queue.id for queue in await reader.queues("orders")})
+            async with mq.producer() as producer:
+                later = trimq.Message(topic="orders", body=b"later", delay_level=18)
+                await producer.send(later, queue=trimq.Queue("orders", "broker-a", 1))
+            if servers.module == "server5":
+                await mq.send("orders", b"timed", delay=timedelta(hours=1))
+            user = User(mq.instance.remoting, f"127.0.0.1:{servers.ports['broker-a']}")
+            half = {"TRAN_MSG": "true", "PGROUP": "p", "CHECK_IMMUNITY_TIME_IN_SECONDS": "600"}
+            assert (await user.send("orders", b"half", props=half, sys_flag=4)).code == 0
+            await trio.sleep(3)  # Apache's queues and timers follow its log in the background
 
     async def found(namesrv: str) -> dict[object, object]:
         result: dict[object, object] = {}
@@ -133,11 +144,14 @@ def test_a_backup_of_rocketmq_is_restored_here_and_there(servers: Apache, tmp_pa
     run("admin", "updateSubGroup", "-g", "readers", "-n", servers.namesrv)
     trio.run(fill)
     saved = json.loads(run("backup", tmp_path / "b", "-n", servers.namesrv, "-t", "orders", "--json").stdout)
-    assert saved["messages"] == 3000
+    assert (saved["messages"], saved["delayed"], saved["waiting"]) == (3000, 1, servers.module == "server5")
+    assert saved["undecided"] > 0
+    delayed = trio.run(waiting, servers.namesrv, "broker-a", "orders")
     with local_cluster(tmp_path / "ours", groups=2) as cluster:
         run("restore", tmp_path / "b", "-n", cluster.namesrv_address)
         before = trio.run(found, servers.namesrv)
         assert trio.run(found, cluster.namesrv_address) == before
+        assert trio.run(waiting, cluster.namesrv_address, "broker-a", "orders") == delayed
     run("admin", "deleteTopic", "-t", "orders", "--yes", "-n", servers.namesrv)
     assert "does not exist" in run("admin", "topicRoute", "-t", "orders", "-n", servers.namesrv, status=1).stderr
     run("restore", tmp_path / "b", "-n", servers.namesrv)

@@ -6,6 +6,8 @@ each module loads when its command runs (`LazyGroup`).
 
 from __future__ import annotations
 
+import atexit
+import gc
 import io
 import sys
 from collections.abc import Mapping
@@ -33,6 +35,13 @@ class LazyGroup(click.Group):
     def __init__(self, *, entries: Mapping[str, Entry], **options: Any) -> None:  # Any: click's own options
         super().__init__(**options)
         self._entries = entries
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:  # Any: click's own
+        """Run as the whole process."""
+        if sys.argv[1:2] == ["admin"]:  # mostly imports, in which the collector finds nothing, nor at the end
+            gc.set_threshold(200_000)
+            atexit.register(gc.freeze)
+        return super().__call__(*args, **kwargs)
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self._entries)

@@ -59,10 +59,16 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, tit
     """Columns on standard output; numbers are right-aligned."""
     cells = [["" if cell is None else str(cell) for cell in row] for row in rows]
     numeric = [bool(cells) and all(_is_number(row[at]) for row in cells) for at in range(len(columns))]
-    if sys.stdout.isatty():
-        _draw(columns, cells, numeric, title)
-        return
     widths = [max(len(row[at]) for row in [list(columns), *cells]) for at in range(len(columns))]
+    if sys.stdout.isatty():
+        from shutil import get_terminal_size
+
+        room = get_terminal_size().columns
+        if cells and len(columns) > 3 and sum(widths) + 2 * (len(widths) - 1) > room:
+            _list(columns, cells, room, title)
+        else:
+            _draw(columns, cells, numeric, title)
+        return
     for row in [list(columns), *cells]:
         parts = [cell.rjust(w) if right else cell.ljust(w) for cell, w, right in zip(row, widths, numeric, strict=True)]
         click.echo("  ".join(parts).rstrip())
@@ -92,6 +98,19 @@ def progress(what: str, total: int | None = None, *, shown: bool = True) -> Iter
         yield advance
 
 
+def _list(columns: Sequence[str], cells: list[list[str]], room: int, title: str) -> None:
+    """Rows that are too wide for a table, each over some lines: an id that is folded could not be copied."""
+    if title:
+        click.echo(title)
+    for row in cells:
+        lines = [""]
+        for field in (f"{name}: {cell}" for name, cell in zip(columns, row, strict=True) if cell):
+            if lines[-1] and len(lines[-1]) + len(field) > room:
+                lines.append("    ")
+            lines[-1] += f"{field}  "
+        click.echo("\n".join(line.rstrip() for line in lines))
+
+
 def _draw(columns: Sequence[str], cells: list[list[str]], numeric: list[bool], title: str) -> None:
     from rich.box import SIMPLE_HEAD
     from rich.console import Console
@@ -99,7 +118,14 @@ def _draw(columns: Sequence[str], cells: list[list[str]], numeric: list[bool], t
     from rich.text import Text
 
     # `Text` stands as it is: in a plain string rich sees markup, and `:id:` in a key becomes a picture.
-    table = Table(title=Text(title) if title else None, box=SIMPLE_HEAD, title_justify="left", pad_edge=False)
+    table = Table(
+        title=Text(title) if title else None,
+        box=SIMPLE_HEAD,
+        title_justify="left",
+        pad_edge=False,
+        show_edge=False,
+        padding=(0, 1, 0, 0),
+    )
     for name, right in zip(columns, numeric, strict=True):
         table.add_column(name, justify="right" if right else "left", overflow="fold")
     for row in cells:

@@ -34,8 +34,7 @@ from trimq.env import Clock, Network
 from trimq.errors import BrokerError, Busy, Denied, Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.remoting.address_page import REFRESH_S, fetch_addresses
-from trimq.remoting.client import Channel, RemotingClient, open_remoting_client
-from trimq.remoting.websocket import SCHEMES
+from trimq.remoting.client import SCHEMES, Channel, RemotingClient, open_remoting_client
 from trimq.wire.body.group import Hello
 from trimq.wire.body.heartbeat import ConsumerData, HeartbeatData, ProducerData
 from trimq.wire.codes import VERSION_5, RequestCode, ResponseCode

@@ -30,8 +30,7 @@ from trimq.client.model import Queue
 from trimq.client.timing import Backoff
 from trimq.errors import BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError
 from trimq.message.tags import java_hash
-from trimq.remoting.client import RemotingClient
-from trimq.remoting.websocket import SCHEMES
+from trimq.remoting.client import SCHEMES, RemotingClient
 from trimq.typed_values import name_servers
 from trimq.wire.body.route import ClusterInfo, TopicList, TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode

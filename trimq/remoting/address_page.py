@@ -11,7 +11,6 @@ from typing import Final
 from urllib.parse import SplitResult, urlsplit
 
 import anyio
-import h11
 
 from trimq.env import Network, Stream
 from trimq.errors import ConnectFailed
@@ -42,6 +41,8 @@ def page_of(domain: str, group: str) -> str:
 
 async def fetch_addresses(network: Network, page: str) -> tuple[str, ...]:
     """The addresses on the page, in its order. Raises `ConnectFailed`, which says what is wrong, within 5 s."""
+    import h11  # few have a page, and every command imports this module
+
     page = plain(page)
     url = urlsplit(page)
     if url.scheme != "http" or not url.hostname:
@@ -79,6 +80,8 @@ def _hint(url: SplitResult) -> str:
 
 
 async def _get(stream: Stream, host: str, path: str) -> tuple[int, bytes]:
+    import h11
+
     http = h11.Connection(h11.CLIENT, max_incomplete_event_size=PAGE_MAX_BYTES)
     headers = [("Host", host), ("Connection", "close"), ("Accept", "text/plain")]
     await stream.send_all(

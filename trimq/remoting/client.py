@@ -31,12 +31,13 @@ from trimq.env import Network, Stream
 from trimq.errors import ConnectFailed, Disconnected, ProtocolError
 from trimq.remoting.outbox import Outbox
 from trimq.remoting.tls import open_tls, tls_of
-from trimq.remoting.websocket import PORT_OFFSET, SCHEME, SCHEMES, open_websocket
 from trimq.wire.command import MAX_RESPONSE_HEADER_BYTES, Command, decode, encode
 from trimq.wire.frame import FrameDecoder
 from trimq.wire.signature import Credentials, credentials_of
 
 __all__ = [
+    "SCHEME",
+    "SCHEMES",
     "Channel",
     "RemotingClient",
     "Reply",
@@ -49,6 +50,10 @@ __all__ = [
 
 
 log = logging.getLogger(__name__)
+
+SCHEME = "ws://"
+SCHEMES = (SCHEME, "wss://")
+"""The second one with TLS. WebSocket is imported where it is used: it would be a tenth of each command's time."""
 
 Reply: TypeAlias = "Command | Disconnected"
 """What becomes of a request: the server's answer, or the reason why there will be none on this connection."""
@@ -414,6 +419,8 @@ class RemotingClient:
                 if self._tls is not None:
                     stream = await open_tls(stream, self._tls, host)
                 if websocket:
+                    from trimq.remoting.websocket import open_websocket
+
                     stream = await open_websocket(stream, host, port)
         except TimeoutError as error:
             raise ConnectFailed(f"cannot connect to {addr}: no answer within {CONNECT_S:g} s") from error
@@ -428,7 +435,11 @@ class RemotingClient:
                 raise ConnectFailed(f"{addr} needs TLS, and this client has none")
             return *split_addr(addr.partition("://")[2].rstrip("/")), True
         host, port = split_addr(addr)
-        return (host, port + PORT_OFFSET, True) if self._through_gateways else (host, port, False)
+        if not self._through_gateways:
+            return host, port, False
+        from trimq.remoting.websocket import PORT_OFFSET
+
+        return host, port + PORT_OFFSET, True
 
     def _forget(self, channel: Channel, reason: str) -> None:
         if self._channels.get(channel.addr) is channel:

@@ -34,16 +34,12 @@ from trimq.env import BROKEN, Stream
 from trimq.errors import FrameTooLarge, ProtocolError
 from trimq.wire.frame import MAX_FRAME_BYTES
 
-__all__ = ["PORT_OFFSET", "SCHEME", "SCHEMES", "Codec", "WebSocketStream", "open_websocket"]
+__all__ = ["PORT_OFFSET", "Codec", "WebSocketStream", "open_websocket"]
 
 log = logging.getLogger(__name__)
 
 PORT_OFFSET: Final = 4
 """A WebSocket gateway listens so far above the port it stands for: name servers and brokers alike."""
-
-SCHEME: Final = "ws://"
-SCHEMES: Final = (SCHEME, "wss://")
-"""The second one with TLS."""
 
 NORMAL: Final = 1000
 GOING_AWAY: Final = 1001

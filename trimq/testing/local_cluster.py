@@ -30,7 +30,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from trimq.remoting.websocket import PORT_OFFSET, SCHEME
+from trimq.remoting.client import SCHEME
+from trimq.remoting.websocket import PORT_OFFSET
 from trimq.testing.namespaces import Namespaces
 from trimq.testing.troubled_broker import Trouble, write_trouble
 

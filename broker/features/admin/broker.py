@@ -134,6 +134,9 @@ class BrokerAdmin:
         """Code 26: every key with the value in force, as properties text."""
         config = self._live.now
         shown = {**FACTS, **{each.metadata["key"]: _text(getattr(config, each.name)) for each in fields(config)}}
+        for each in fields(config):
+            if isinstance(seconds := getattr(config, each.name), float):  # their keys are in milliseconds
+                shown[each.metadata["key"]] = str(round(seconds * 1000))
         shown["tls.server.keyPassword"] = ""
         shown["messageDelayLevel"] = " ".join(_level(delay) for delay in config.delay_levels_ms)
         lines = [f"{key}={value}" for key, value in shown.items()]
@@ -144,7 +147,8 @@ class BrokerAdmin:
     async def update_configuration(self, request: Request) -> bytes:
         """Code 25: allow-listed keys of the whole replica group, all or none, through the log.
 
-        An empty value takes the group's setting back: what each replica's file says counts again.
+        An empty value takes the group's setting back: what each replica's file says counts again. The answer has the
+        values in force: a follower that passed the request on may not have applied them yet.
         """
         try:
             wanted = read_properties(decode(request.command.body))
@@ -167,7 +171,7 @@ class BrokerAdmin:
         await create_system_topics(config, self._intake)
         told = " ".join(f"{key}={value}" for key, value in wanted.items())
         log.info("settings of the group changed", extra={"by": request.reply.peer, "settings": told})
-        return request.success()
+        return request.success({key: _text(self._live.value(key)) for key in wanted})
 
     async def status(self, request: Request) -> bytes:
         """Code 9001: the replica group as this replica sees it."""

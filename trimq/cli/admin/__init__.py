@@ -6,11 +6,39 @@ one of its commands runs.
 
 from __future__ import annotations
 
+from itertools import takewhile
+
+import click
+
 from trimq.cli import Entry, LazyGroup
 
 __all__ = ["command"]
 
-command = LazyGroup(
+
+class _Admin(LazyGroup):
+    """Takes plain arguments too: `topicStatus orders` is `topicStatus -t orders`."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name, found, rest = super().resolve_command(ctx, args)
+        return name, found, _with_options(ctx, found, rest)
+
+
+def _with_options(ctx: click.Context, found: click.Command | None, words: list[str]) -> list[str]:
+    """Leading words are for the required options that are not named, in their order; else for a group or topic."""
+    if found is None or not words:
+        return words
+    if isinstance(found, click.Group):
+        return [words[0], *_with_options(ctx, found.get_command(ctx, words[0]), words[1:])]
+    wanted = [each for each in found.params if each.required]
+    wanted = wanted or [each for each in found.params if each.name in ("group", "topic")]
+    flags = [each.opts[0] for each in wanted if not {word.partition("=")[0] for word in words} & set(each.opts)]
+    pairs = list(zip(flags, takewhile(lambda word: not word.startswith("-"), words), strict=False))
+    return [word for pair in pairs for word in pair] + words[len(pairs) :]
+
+
+command = _Admin(
     name="admin",
     help="Look at a cluster and change it. Names and options are those of mqadmin; every command has --json.",
     entries={

@@ -142,8 +142,8 @@ async def _update(namesrv: str, cluster: str | None, broker: str | None, key: st
 
         async def change(address: str) -> Changes:
             before = (await _config(session, address)).get(key, "")
-            await session.ask(address, RequestCode.UPDATE_BROKER_CONFIG, body=f"{key}={escaped}\n".encode())
-            return {key: (before, (await _config(session, address)).get(key, ""))}
+            answer = await session.ask(address, RequestCode.UPDATE_BROKER_CONFIG, body=f"{key}={escaped}\n".encode())
+            return {key: (before, answer.ext.get(key) or (await _config(session, address)).get(key, ""))}
 
         await tell_each(key, await leaders(session, cluster, broker), change, as_json)
 

@@ -81,6 +81,7 @@ def print_topic(
 @_end
 @_tags
 @click.option("-d", "--body", type=bool, default=True, show_default=True, help="With what each message says?")
+@click.option("-p", type=bool, hidden=True, expose_value=False, help="mqadmin prints nothing without it.")
 @json_option
 def print_queue(
     namesrv: str,

@@ -16,9 +16,8 @@ import trio
 from trimq.cli.output import fail, print_json
 from trimq.errors import BrokerError, Disconnected, NoRoute, TrimqError
 from trimq.remoting.address_page import fetch_addresses, is_page
-from trimq.remoting.client import RemotingClient, login_of, open_remoting_client
+from trimq.remoting.client import SCHEMES, RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import TrioNetwork
-from trimq.remoting.websocket import SCHEMES
 from trimq.typed_values import name_servers
 from trimq.wire.body.route import BrokerData, ClusterInfo, TopicList, TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode

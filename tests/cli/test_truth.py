@@ -1,0 +1,236 @@
+"""Every command of `trimq admin` says what is known from what was sent, as text and as JSON.
+
+`tests/interop/test_same_figures.py` has RocketMQ's mqadmin take the same steps. Commands that change a replica group
+need several processes: `tests/drills/group_commands.py`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from typing import NamedTuple
+
+import click
+import pytest
+import trio
+from click.testing import CliRunner
+
+import trimq
+from broker.config import BrokerConfig, FlushDiskType
+from broker.features import statistics
+from tests.cli.test_commands import commands
+from trimq.cli.admin import command as admin
+from trimq.message.record import unpack_record
+from trimq.standalone import open_standalone
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
+
+HANG_S = 60
+
+
+class Step(NamedTuple):
+    """A command line and the words of its output, without punctuation; `...` stands for any."""
+
+    line: str
+    text: str
+    json: str
+    mqadmin: str | None = None
+    soon: bool = False
+    """It shows what comes by itself after a while: ask until it has."""
+
+
+def message(line: str, mqadmin: bool = True) -> Step:
+    ours = "id {id} ... topic T broker b queue 1 offset 1 tag a keys k3 attempt 1 ... body body-3"
+    theirs = "Topic T Tags a Keys k3 Queue ID 1 Queue Offset 1 CommitLog Offset {position} ... UNIQ_KEY {id}"
+    return Step(line, ours, ours, theirs if mqadmin else None)
+
+
+def moved(line: str, offset: int, mqadmin: bool = True) -> Step:
+    return Step(line, f"T b 1 {offset}", f"queue 1 offset {offset}", f"b 1 {offset}" if mqadmin else None)
+
+
+def behind(group: str, count: int) -> Step:
+    return Step(
+        f"consumerProgress -g {group}", f"is {count} messages", f"{group} behind {count}", f"Diff Total {count}"
+    )
+
+
+def route(permission: str, perm: int) -> Step:
+    found = f"perm {perm} readQueueNums 3 topicSysFlag 0 writeQueueNums 3"
+    return Step("topicRoute -t N", f"C b 3 3 {permission} 0 {{b}}", found, found, soon=True)
+
+
+def done(line: str, text: str = "done", mqadmin: str | None = "success") -> Step:
+    return Step(line, text, "ok true", mqadmin)
+
+
+_PRINTED = ("b 1 1 {id} a body-3", "id {id} ... queue 1 offset 1 ... body-3", "MSGID {id} ... queueOffset 1 ... body-3")
+_FOUND = ("{id} ... b 1 1 a", "id {id} ... queue 1 offset 1")
+_TRACED = ("Pub P T ... SubAfter live", "what Pub message_id {id} group P ... SubAfter message_id {id} group live")
+_QUEUES = "queue 0 broker_offset 4 consumer_offset 1 behind 3 ... queue 1 broker_offset 3 consumer_offset 1 behind 2"
+_CLONED = ("h stands where g stands", "source g destination h")
+
+# T has seven messages in two queues; g has finished the first of each, `live` all. {id} is the fourth.
+# fmt: off
+STEPS = (
+    Step("clusterList", "b 0 {b} ... leader", "cluster C broker b id 0 address {b}", "C b 0 {b}"),
+    Step("group list", "voter leader ... {b}", "role leader ... address {b}"),
+    Step("topicList", "T 2 2 b", "topic T kind read_queues 2 write_queues 2", "T"),
+    Step("topicStatus -t T", "b 0 0 4 ... b 1 0 3 ... holds 7", "0 min 0 max 4 ... 1 min 0 max 3",
+         "b 0 0 4 ... b 1 0 3"),
+    Step("topicClusterList -t T", "C", "C", "C"),
+    Step("allocateMQ -t T -i x,y", "x b 0 y b 1", "x broker b queue 0 y broker b queue 1"),  # mqadmin does not sort
+    Step("brokerStatus -b {b}", *["earliestMessageTimeStamp {first_ms}"] * 3),
+    Step("getBrokerConfig -b {b}", *["syncFlushTimeout 5000"] * 3),
+    Step("getNamesrvConfig", *["bindAddress 127.0.0.1"] * 3),
+    Step("haStatus -b {b}", "{b} leads", "address {b} leads true", "SlaveNum 0"),
+    Step("getBrokerEpoch -b b", "1 0 to", "values 1 0 to", "epoch 1 startOffset 0"),
+    Step("statsAll -t T", "T g 5 ... 7", "group g behind 5 ... in_day 7", "T g 5 ... 7", soon=True),
+    Step("brokerConsumeStats -b {b}", "g T b 0 3 ... g T b 1 2", _QUEUES, "T g b 0 4 1 3 ... T g b 1 3 1 2"),
+    Step("consumerProgress -g g", "T b 0 4 1 3 ... T b 1 3 1 2", _QUEUES, "T b 0 4 1 3 ... T b 1 3 1 2"),
+    behind("live", 0)._replace(soon=True),
+    Step("consumerGroupList", "g 0 1 5 b live 1 CLUSTERING", "group g consumers 0 model topics 1 behind 5"),
+    Step("consumerConnection -g live", "me ... PYTHON ... T", "client me ... PYTHON ... T", "me ... PYTHON ... T"),
+    Step("producerConnection -g P -t T", "me ... PYTHON", "client me ... PYTHON", "me ... PYTHON", soon=True),
+    Step("producer -b {b}", "P me 127.0.0.1", "group P client me", "group P instance clientId me"),
+    Step("consumerStatus -g live -i me", "T b 0 4 0 ... T b 1 3 0", "0 committed 4 ... 1 committed 3",
+         "T b 0 4 T b 1 3", soon=True),
+    Step("consumer where live T", "me b 0 4 me b 1 3", "me T b 0 4 T b 1 3"),
+    message("queryMsgById -t T -i {offset_id}"),
+    message("queryMsgByUniqueKey -t T -i {id}"),
+    message("queryMsgByOffset -t T -b b -i 1 -o 1"),
+    message("message show {id} -t T", mqadmin=False),
+    Step("queryMsgByKey -t T -k k3", *_FOUND, "{id} 1 1"),
+    Step("message find k3 -t T", *_FOUND),
+    Step("queryMsgTraceById -i {id}", *_TRACED, "Pub P ... Sub live ... success", soon=True),
+    Step("message trace {id}", *_TRACED),
+    Step("message track {id} -t T", "g NOT_ONLINE live CONSUMED", "g track NOT_ONLINE ... live track CONSUMED"),
+    Step("message consume {id} live me -t T", "CR_SUCCESS", "result CR_SUCCESS"),
+    Step("printMsg -t T", *_PRINTED),
+    Step("printMsgByQueue -t T -a b -i 1 -p true -d true", *_PRINTED),
+    Step("consumeMessage -t T -b b -i 1 -o 1 -c 1", *_PRINTED),
+    Step("queryCq -t T -q 1 -i 1 -b {b}", "1 {position} ... before 3", "max 3 units offset 1 position {position}",
+         "max 3 min 0 idx 1 ConsumeQueueData physicOffset {position}"),
+    Step("timer list", "T b ... {timed}", "id {timed} topic T"),
+    Step("timer cancel T {timed}", "{timed} cancelled", "{timed} cancelled true"),
+    done("updateSubGroup -c C -g h -r 5"),
+    Step("getConsumerConfig -g h", *["retryMaxTimes 5"] * 3),
+    Step("cloneGroupOffset -s g -d h -t T", *_CLONED, "success"), behind("h", 5),
+    moved("resetOffsetByTime -g h -t T -s 1000000000000", 0), behind("h", 7),
+    moved("skipAccumulatedMessage -g h -t T", 3), behind("h", 0),
+    moved("consumer reset h T first", 0, mqadmin=False), behind("h", 7),
+    moved("consumer skip h T", 3, mqadmin=False), behind("h", 0),
+    Step("consumer clone g h", *_CLONED), behind("h", 5),
+    done("deleteSubGroup -c C -g h --yes", "deleted"),
+    Step("consumerGroupList", "g 0 1 5 b live", "behind 5 brokers b warnings group live"),
+    Step("dlq list g", "T {dead} a k0 1 6", "id {dead} topic T broker b offset 0 tag a keys k0 attempts 1 bytes 6"),
+    Step("dlq show g {dead}", "id {dead} ... body-0", "id {dead} ... body body-0"),
+    Step("dlq redrive g -i {dead}", "{dead} stored at %RETRY%g b 0 offset 0", "ok true queue %RETRY%g b 0 offset 0"),
+    Step("dlq edit g {dead} --body new", "%RETRY%g b 0 offset 1", "ok true queue %RETRY%g b 0 offset 1"),
+    Step("printMsg %RETRY%g", "body-0 ... new", "body body-0 ... body new", soon=True),
+    done("updateTopic -c C -t N -r 3 -w 3 -o false"), route("read write", 6),
+    Step("sendMessage -t N -p hi -b b -i 2", "in N b queue 2 offset 0", "queue 2 offset 0 status OK", "b 2 SEND_OK"),
+    Step("topicStatus -t N", "b 2 0 1", "queue 2 min 0 max 1", "b 2 0 1"),
+    Step("purgeTopic N --yes", "1 messages deleted", "1 messages deleted"),
+    Step("topicStatus -t N", "b 2 1 1", "queue 2 min 1 max 1", "b 2 1 1"),
+    Step("topicRetention N --age 1h", "reserve.time off - 1h", "reserve.time before off now 1h"),
+    done("updateTopic -c C -t N -r 3 -w 3 -a +reserve.bytes=1MiB"),
+    Step("topicRetention N", "b 1h 1MiB", "age 1h queue_size 1MiB"),
+    Step("checkMsgSendRT -t N -a 3", "b 3 0", "sent 3 failed 0", "true ... true ... true ... Avg RT"),
+    Step("clusterRT -a 2", "b 2 0", "sent 2 failed 0"),
+    done("wipeWritePerm -b b", "topics changed", "OK"), route("read", 4),
+    done("addWritePerm -b b", "topics changed", "OK"), route("read write", 6),
+    done("updateTopicPerm -c C -t N -p 2", "read write - write", "from 6 to 2"), route("write", 2),
+    done("deleteTopic -c C -t N --yes", "deleted"),
+    Step("topicList", "C_REPLY_TOPIC 1 1 b OFFSET_MOVED_EVENT",
+         "C_REPLY_TOPIC kind read_queues 1 write_queues 1 brokers b topic OFFSET_MOVED_EVENT", soon=True),
+    Step("updateBrokerConfig -b {b} -k fileReservedTime -v 48", "72 - 48", "before 72 now 48", "success"),
+    Step("getBrokerConfig -b {b}", *["fileReservedTime 48"] * 3),
+    done("deleteExpiredCommitLog -b {b}", "0 segments removed"),
+    done("cleanExpiredCQ -b {b}", "nothing to do"),
+    done("cleanUnusedTopic -b {b}", "nothing to do"),
+)
+# fmt: on
+
+
+def says(output: str, expected: str) -> bool:
+    def words(text: str) -> str:
+        return "".join(f" {word} " for word in re.findall(r"[\w%-]+(?:\.\w+)*", text))
+
+    return re.search(".*".join(re.escape(words(part)) for part in expected.split("...")), words(output)) is not None
+
+
+def ours(form: str, words: list[str]) -> str:
+    """What `trimq admin` prints, or why it failed."""
+    result = CliRunner().invoke(admin, words + ["--json"] * (form == "json"), catch_exceptions=False)
+    if result.exit_code:
+        return f"failed:{result.output}".replace(" ", "_")
+    return json.dumps(json.loads(result.stdout)) if form == "json" else result.stdout
+
+
+async def walk(store: Path, form: str, ask: Callable[[str, list[str]], str] = ours) -> None:
+    """Take all steps at a broker of its own; as text those that `form` does not have."""
+    config = BrokerConfig(
+        cluster_name="C",
+        broker_name="b",
+        flush_disk_type=FlushDiskType.ASYNC_FLUSH,
+        segment_bytes=8 << 20,
+        trace_topic=True,
+    )
+    async with (
+        open_standalone(store, configure=config) as server,
+        trimq.connect(server.namesrv, client_id="me", trace=True) as mq,
+        mq.pull("g") as reader,
+        mq.producer("P") as producer,
+        trio.open_nursery() as nursery,
+    ):
+        await mq.admin.create_topic("T", queues=2)
+        queues = sorted(await reader.queues("T"))
+        messages = [trimq.Message(topic="T", body=b"body-%d" % n, keys=[f"k{n}"], tag="a") for n in range(7)]
+        sent = [await producer.send(each, queue=queues[n % 2]) for n, each in enumerate(messages)]
+        positions = [int(each.offset_id[-16:], 16) for each in sent]
+        await reader.commit(dict.fromkeys(queues, 1))
+        given_up = {"offset": str(positions[0]), "group": "g", "delayLevel": "-1"}
+        answer = await mq.admin.invoke(server.broker, Command(code=RequestCode.CONSUMER_SEND_MSG_BACK, ext=given_up))
+        assert answer.code == 0
+        known = {
+            "b": server.broker,
+            "first_ms": unpack_record((await reader.read_stored(queues[0], 0, max=1)).body).store_ms,
+            "id": sent[3].id,
+            "offset_id": sent[3].offset_id,
+            "position": positions[3],
+            "dead": sent[0].id,
+            "timed": (await mq.send("T", b"later", delay=timedelta(hours=1))).id,
+        }
+        nursery.start_soon(consume, mq)
+        for step in STEPS:
+            chosen = form if getattr(step, form) is not None else "text"
+            words = [*step.line.format(**known).split(), "-n", server.namesrv]
+            expected, until = getattr(step, chosen).format(**known), trio.current_time() + HANG_S * step.soon
+            while not says(output := await trio.to_thread.run_sync(ask, chosen, words), expected):
+                assert trio.current_time() < until, f"{step.line} does not say {expected!r}:\n{output}"
+                await trio.sleep(0.05)
+        nursery.cancel_scope.cancel()
+
+
+async def consume(mq: trimq.Client) -> None:
+    async with mq.subscribe("T", group="live", start=trimq.Start.FIRST) as consumer:
+        async for each in consumer:
+            async with each:
+                pass
+
+
+@pytest.mark.parametrize("form", ["text", "json"])
+def test_every_command_tells_the_truth(form: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(statistics, "SAMPLE_S", 0.2)
+    trio.run(walk, tmp_path, form)
+
+
+def test_no_command_is_left_out() -> None:
+    names = [path for path, found in commands(admin) if not isinstance(found, click.Group)]
+    names = [path for path in names if path[0] not in ("group", "topic")]  # these need several brokers
+    asked = {tuple(step.line.split()[:count]) for step in STEPS for count in (1, 2)}
+    assert not set(names) - asked

@@ -1,0 +1,85 @@
+"""rocketmq-exporter at Apache's brokers and at ours, under the same load: which series does it fill?
+
+    python -m tests.interop.exporter rocketmq-exporter-exec.jar
+
+No registry has it: `mvn package` in its sources makes the jar. Ends with status 1 when a series is missing here.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import tempfile
+from functools import partial
+from pathlib import Path
+from urllib.request import urlopen
+
+import trio
+from prometheus_client.parser import text_string_to_metric_families
+
+import trimq
+from tests.interop.apache import OPENED, apache
+from tests.support.ports import free_port
+from tests.support.processes import local_cluster
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
+
+TASKS = ("TopicOffset", "Producer", "ConsumerOffset", "BrokerStatsTopic", "BrokerStats", "BrokerRuntimeStats")
+RUNS_S = 90
+
+
+async def produce(mq: trimq.Client) -> None:
+    """Of what is sent, some is given back for a retry, and some given up."""
+    while True:
+        for level in ("1", "-1"):
+            sent = await mq.send("T", b"x" * 100)
+            await trio.sleep(0.5)
+            ext = {"offset": str(int(sent.offset_id[-16:], 16)), "group": "g", "delayLevel": level, "originTopic": "T"}
+            ext |= {"maxReconsumeTimes": "16", "unitMode": "false"}
+            await mq.instance.call(sent.queue.group, Command(code=RequestCode.CONSUMER_SEND_MSG_BACK, ext=ext))
+
+
+async def consume(mq: trimq.Client) -> None:
+    async with mq.subscribe("T", group="g", start=trimq.Start.FIRST) as consumer:
+        async for message in consumer:
+            async with message:
+                pass
+
+
+def scrape(port: int) -> dict[str, float]:
+    """The largest value of each name that has series."""
+    with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as answer:
+        families = text_string_to_metric_families(answer.read().decode())
+    return {each.name: max(sample.value for sample in each.samples) for each in families if each.samples}
+
+
+async def filled(jar: Path, namesrv: str, home: str) -> dict[str, float]:
+    port = free_port()
+    line = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", *OPENED, f"-Duser.home={home}", "-jar", str(jar)]
+    line += ["--server.address=127.0.0.1", f"--server.port={port}", f"--rocketmq.config.namesrvAddr={namesrv}"]
+    line += [f"--task.collect{task}.cron=*/10 * * * * ?" for task in TASKS]
+    async with trimq.connect(namesrv) as mq, trio.open_nursery() as nursery:
+        await mq.admin.create_topic("T", queues=2)
+        nursery.start_soon(consume, mq)
+        nursery.start_soon(produce, mq)
+        nursery.start_soon(partial(trio.run_process, line, cwd=home, stdout=subprocess.DEVNULL))
+        await trio.sleep(RUNS_S)
+        found = await trio.to_thread.run_sync(scrape, port)
+        nursery.cancel_scope.cancel()
+    return found
+
+
+def main(jar: Path) -> bool:
+    with tempfile.TemporaryDirectory() as home:
+        with apache("server4", Path(home, "apache")) as servers:
+            theirs = trio.run(filled, jar, servers.namesrv, home)
+        with local_cluster(Path(home, "ours"), groups=2) as cluster:
+            ours = trio.run(filled, jar, cluster.namesrv_address, home)
+    missing = sorted(theirs.keys() - ours.keys())
+    print(f"{len(theirs)} names at RocketMQ {servers.version}, {len(ours)} here; missing here: {missing}")
+    print("0 here only:", {name: value for name, value in theirs.items() if value and ours.get(name) == 0})
+    return bool(theirs) and not missing
+
+
+if __name__ == "__main__":
+    sys.exit(not main(Path(sys.argv[1]).resolve()))
