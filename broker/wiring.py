@@ -322,7 +322,7 @@ class Wiring:
                 self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back"),
             ),
             timers=timers,
-            transactions=TransactionProcessor(replica, placing),
+            transactions=TransactionProcessor(replica, placing, checks),
             clients=ClientProcessor(replica, members, registration),
             consumers=consumers,
             query=QueryProcessor(replica),

@@ -18,6 +18,11 @@ only asking a live producer counts, at whichever replica it is connected. After 
 is older than the log is kept, a half message is moved to TRANS_CHECK_MAX_TIME_TOPIC, in one entry with its end: an
 operator can look at it there and resume the checks (code 323).
 
+A producer answers one question after the other, and may fall far behind. While its answers are about half messages that
+were there before a question was put, it may not have come to that question: asking again would only lengthen its queue,
+and use up the checks of a transaction that it is going to commit. So the next check then waits until the group has been
+silent for one interval per check.
+
 RocketMQ appends a checked half message anew to move its queue on; here the table says what is open, so it stays where
 it is and END_TRANSACTION finds it by the same offsets for ever.
 """
@@ -172,6 +177,8 @@ class TransactionChecks(Feature):
         self._reach = reach
         self._nowhere: dict[str, float] = {}
         """Producer groups without a member at any replica → when to look again."""
+        self._answered: dict[str, tuple[int, int]] = {}
+        """Producer group → when the half message of its last answer was stored, and when that answer came."""
         self._opaque = 0
         self._turn = 0
         self._tick_s = min(
@@ -191,6 +198,8 @@ class TransactionChecks(Feature):
 
     async def _pass(self) -> None:
         now = self._clock.wall_ms()
+        longest_ms = self._config.transaction_check_max * self._config.transaction_check_interval_ms
+        self._answered = {group: last for group, last in self._answered.items() if now - last[1] < longest_ms}
         open_halves = self._state.transactions.open
         due: list[int] = []
         # The table may change while others run: a slice of its keys at a time, from where the last one ended.
@@ -210,6 +219,18 @@ class TransactionChecks(Feature):
             return now - half.checked_ms >= self._config.transaction_check_interval_ms
         return now - half.begun_ms >= (half.immunity_ms or self._config.transaction_timeout_ms)
 
+    def answered(self, group: str, half: Record) -> None:
+        """A producer has answered a question about this half message, perhaps not for the first time."""
+        self._answered[group] = half.store_ms, self._clock.wall_ms()
+
+    def _is_queued(self, group: str, half: OpenHalf, now: int) -> bool:
+        """May this producer group still be busy with questions that were put before the last one about `half`?"""
+        if not half.checks or group not in self._answered:
+            return False
+        stored_ms, answered_ms = self._answered[group]
+        patience_ms = half.checks * self._config.transaction_check_interval_ms
+        return stored_ms <= half.checked_ms and now - answered_ms < patience_ms
+
     async def _ask(self, offsets: list[int], now: int) -> None:
         asked: list[tuple[int, Record]] = []
         kept_ms = self._store.config.retention.reserved_ms
@@ -220,7 +241,10 @@ class TransactionChecks(Feature):
             record = await self._read(half.position)
             if record is None:
                 continue  # unreadable now: a damaged range is repaired from a peer
-            if half.checks >= self._config.transaction_check_max or now - half.begun_ms > kept_ms:
+            too_old = now - half.begun_ms > kept_ms
+            if not too_old and self._is_queued(_producer_group(record), half, now):
+                continue
+            if too_old or half.checks >= self._config.transaction_check_max:
                 self._give_up(offset, half, record)
             else:
                 asked.append((offset, record))
@@ -317,9 +341,10 @@ class TransactionChecks(Feature):
 class TransactionProcessor(Feature):
     """Ends transactions. Register it for a ready leader."""
 
-    def __init__(self, replica: ReplicaContext, placing: Placing) -> None:
+    def __init__(self, replica: ReplicaContext, placing: Placing, checks: TransactionChecks) -> None:
         super().__init__(replica)
         self._placing = placing
+        self._checks = checks
 
     async def end(self, request: Request) -> bytes | None:
         """Code 37. The intake answers. Raises `Refused`."""
@@ -335,6 +360,8 @@ class TransactionProcessor(Feature):
         half = await self._half(header)
         self._check(half, header)
         self._access.require(request, PUB, (properties.get(half.properties, b"REAL_TOPIC") or b"").decode())
+        if header.from_transaction_check:
+            self._checks.answered(header.producer_group, half)
         ended = self._intake.view.tables.transactions.ended.get(half.queue_offset)
         if ended is not None:
             await self._intake.settle()  # the first request may still be on its way: nothing is told before it counts

@@ -7,7 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from broker.metadata.transactions import End
-from tests.broker.cluster import open_cluster
+from tests.broker.cluster import open_cluster, until
 from tests.broker.support import START_MS, User, World, drained, messages, open_local, open_user
 from trimq.message.ids import offset_message_id, parse_offset_message_id
 from trimq.message.model import decode_messages
@@ -306,3 +306,18 @@ async def test_a_repeated_end_is_not_answered_before_the_first_one_is_committed(
             await trio.sleep(0.01)
             assert (await end(user, half, COMMIT)).code != ResponseCode.SUCCESS
             nursery.cancel_scope.cancel()
+
+
+async def test_a_producer_that_is_behind_with_its_answers_is_waited_for(autojump_clock: MockClock) -> None:
+    quick = {"transaction_timeout_ms": 1_000, "transaction_check_interval_ms": 1_000}
+    async with open_local(None, **quick, transaction_check_max=3) as (replica, user, _world):
+        await be_producer(user, "pay")
+        halves = [await send_half(user, "T", b"%d" % number, id=f"U{number}") for number in range(40)]
+        await until(lambda: checks(user))
+        for half in halves[1:-1]:  # of the first and the last one it never knows
+            await trio.sleep(0.5)
+            assert (await end(user, half, COMMIT, checked=True)).code == 0
+        assert len(checks(user)) == 40
+        await until(lambda: not replica.state.transactions.open)
+        assert len(checks(user)) == 38 + 2 * 3
+        assert [each.body for each in await drained(user, "TRANS_CHECK_MAX_TIME_TOPIC", 0, 2)] == [b"0", b"39"]
