@@ -4,20 +4,18 @@ A client says in its settings what it is. With that it is entered among the live
 by the same heartbeat: so operators see it, a consumer group counts it, and transactions are checked with producers that
 named the message's topic.
 
-The broker's own questions to clients (is this transaction committed? what do your threads do?) become commands on the
-stream.
+The broker's question whether a transaction is committed becomes a command on the stream. A producer without a stream
+cannot hear it, so it is no member meanwhile: questions that went nowhere would count towards giving up.
 """
 
 from __future__ import annotations
 
-from typing import Final
-
 from broker.features.feature import Feature
 from broker.grpc.messages import received
-from broker.grpc.sending import transaction_id
 from broker.metadata.groups import settings_of
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import Client, Exchange, Steps
+from trimq.grpc.decisions import transaction_id
 from trimq.grpc.settings import answer
 from trimq.grpc.status import OK, Code, Refusal, status_of
 from trimq.message.record import unpack_record
@@ -28,8 +26,6 @@ from trimq.wire.headers.client import UnregisterClientHeader
 from trimq.wire.headers.transaction import CheckTransactionHeader
 
 __all__ = ["Membership"]
-
-_CONSUMERS: Final = (pb.PUSH_CONSUMER, pb.SIMPLE_CONSUMER, pb.PULL_CONSUMER)
 
 
 class Membership(Feature):
@@ -65,17 +61,11 @@ class Membership(Feature):
 
     def goodbye(self, exchange: Exchange, request: pb.NotifyClientTerminationRequest) -> Steps:
         client = exchange.client
-        groups = [{"consumerGroup": request.group.name}] if request.group.name else []
-        if client.data is not None:
-            groups += [{"producerGroup": topic.name} for topic in client.data.publishing.topics]
+        leaving = _leave_topics(client)
+        if request.group.name:
+            leaving.append(_leave(UnregisterClientHeader(client_id=client.id, consumer_group=request.group.name)))
         client.data = None
-        yield [
-            Command(
-                code=RequestCode.UNREGISTER_CLIENT,
-                ext=UnregisterClientHeader.from_ext({"clientID": client.id, **group}).to_ext(),
-            )
-            for group in groups
-        ]
+        yield leaving
         return pb.NotifyClientTerminationResponse(status=OK)
 
     def asked(self, client: Client, request: Command) -> None:
@@ -86,12 +76,24 @@ class Membership(Feature):
         half = unpack_record(request.body)
         command = pb.RecoverOrphanedTransactionCommand(
             message=received(half, half.topic.decode()),
-            transaction_id=transaction_id(header.tran_state_table_offset, header.commit_log_offset),
+            transaction_id=transaction_id(header.bname, header.tran_state_table_offset, header.commit_log_offset),
         )
         client.telemetry.send(pb.TelemetryCommand(recover_orphaned_transaction_command=command).SerializeToString())
 
     def left(self, client: Client) -> None:
-        """Its groups forget it when the connection ends, or when its heartbeats stop."""
+        """A consumer stays a member until its connection ends, or its heartbeats stop."""
+        if not client.closed and (leaving := _leave_topics(client)):
+            client.data = None
+            client.tell(leaving)
+
+
+def _leave_topics(client: Client) -> list[Command]:
+    topics = client.data.publishing.topics if client.data is not None else ()
+    return [_leave(UnregisterClientHeader(client_id=client.id, producer_group=topic.name)) for topic in topics]
+
+
+def _leave(header: UnregisterClientHeader) -> Command:
+    return Command(code=RequestCode.UNREGISTER_CLIENT, ext=header.to_ext())
 
 
 def _heartbeat(client: Client, settings: pb.Settings, version: int) -> Command:

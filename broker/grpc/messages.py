@@ -97,7 +97,7 @@ def properties_of(message: pb.Message, kind: int) -> str:
             )
     if "|" in said.tag or said.tag != said.tag.strip():
         raise Refusal(Code.ILLEGAL_MESSAGE_TAG, f"tag {said.tag!r}: it has neither | nor blanks around it")
-    found = dict(message.user_properties)
+    found = dict(sorted(message.user_properties.items()))  # a map has no order, and a repeat must be equal
     found[properties.UNIQ_KEY] = said.message_id
     if said.tag:
         found[properties.TAGS] = said.tag
@@ -179,16 +179,21 @@ def received(record: Record, topic: str) -> pb.Message:
     if group := found.get(GROUP):
         said.message_group = group
     if due := found.get(TIME) or found.get("TIMER_OUT_MS", ""):  # the second one says when it was due
-        said.delivery_timestamp.CopyFrom(timestamp(int(due) if due.isdigit() else 0))
+        said.delivery_timestamp.CopyFrom(timestamp(_number(due, 14)))
     if trace := found.get(TRACE):
         said.trace_context = trace
-    if (priority := found.get(PRIORITY, "")).isdigit():
-        said.priority = int(priority)
+    if priority := found.get(PRIORITY):
+        said.priority = _number(priority, 9)
     if origin := found.get("DLQ_ORIGIN_TOPIC"):
         said.dead_letter_queue.topic = origin
         said.dead_letter_queue.message_id = found.get("DLQ_ORIGIN_MESSAGE_ID", "")
     users = {name: value for name, value in found.items() if name not in _HIDDEN}
     return pb.Message(topic=pb.Resource(name=topic), user_properties=users, system_properties=said, body=body)
+
+
+def _number(text: str, digits: int) -> int:
+    """0 for what does not fit its field: clients of the other protocol may write anything into a property."""
+    return int(text) if text.isdecimal() and len(text) <= digits else 0
 
 
 def _type_of_record(found: Mapping[str, str]) -> pb.MessageType:

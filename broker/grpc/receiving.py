@@ -16,17 +16,20 @@ from typing import Final
 from msgspec import structs
 
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.pop.choosing import INVISIBLE_MAX_MS
 from broker.grpc.assignment import SHARE_S, Assigning
 from broker.grpc.messages import duration, milliseconds, received, timestamp
 from broker.grpc.renewal import KEPT_MS, Renewal, receipt_of
 from broker.metadata.groups import settings_of
 from broker.metadata.ops import key_of
 from trimq.grpc import rocketmq_pb2 as pb
-from trimq.grpc.calls import Asked, Exchange, Steps
+from trimq.grpc.calls import NODE, Asked, Client, Exchange, Steps
+from trimq.grpc.settings import BACKOFF_S
 from trimq.grpc.status import OK, Code, Refusal, common, status_of
 from trimq.message.names import RETRY_PREFIX
-from trimq.message.pop import ANY_QUEUE, GROUP_RETRY, real_topic
-from trimq.message.properties import RETRY_TOPIC, parse
+from trimq.message.pop import ANY_QUEUE, GROUP_RETRY, NORMAL, real_topic
+from trimq.message.properties import RETRY_TOPIC, get, parse
+from trimq.message.tags import tags_in
 from trimq.wire.body.pop import Popped, ack_request, hidden, hide_request, read_popped
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -41,7 +44,7 @@ POLL_MS: Final = 20_000
 RESERVE_MS: Final = 1_500
 """Before the client's deadline: the answer has to travel."""
 INVISIBLE_MIN_MS: Final = 1_000
-"""Of a failed message: some clients ask for milliseconds where their policy says seconds."""
+"""Of a failed message."""
 
 
 class Receiving(Feature):
@@ -55,6 +58,7 @@ class Receiving(Feature):
     def receive(self, exchange: Exchange, request: pb.ReceiveMessageRequest) -> Steps:
         group, topic = request.group.name, request.message_queue.topic.name
         asked = request.HasField("invisible_duration")
+        invisible_ms = _invisible(milliseconds(request.invisible_duration)) if asked else KEPT_MS
         ordered = self._ordered(group)
         poll_ms = milliseconds(request.long_polling_timeout) if request.HasField("long_polling_timeout") else POLL_MS
         own = yield from self._assigning.share(exchange, group, topic)
@@ -67,7 +71,7 @@ class Receiving(Feature):
             # Push consumers of an ordered group read each queue by itself; all others take what there is.
             queue_id=request.message_queue.id if ordered and request.auto_renew else ANY_QUEUE,
             max_msg_nums=min(max(request.batch_size, 1), BATCH_MAX),
-            invisible_time=milliseconds(request.invisible_duration) if asked else KEPT_MS,
+            invisible_time=invisible_ms,
             poll_time=max(0, int(min(poll_ms, left_ms))),
             born_time=self._clock.wall_ms(),
             exp_type="SQL92" if request.filter_expression.type == pb.SQL else "TAG",
@@ -82,6 +86,8 @@ class Receiving(Feature):
             if answer.code != ResponseCode.SUCCESS:
                 return self._said(status_of(answer))
             found = read_popped(answer.ext, answer.body, self._config.broker_name, topic, group)
+            if not (found := _with_tags(exchange.client, header, found)):
+                return self.nothing()
         exchange.undelivered = [hide_request(group, each.topic, each.handle, 0) for each in found]
         if not asked:
             self._renewal.took(exchange.client, group, found)
@@ -165,7 +171,11 @@ class Receiving(Feature):
     def change_invisible(self, exchange: Exchange, request: pb.ChangeInvisibleDurationRequest) -> Steps:
         group, topic = request.group.name, request.topic.name
         handle = self._renewal.current(request.receipt_handle)
-        wanted_ms = max(milliseconds(request.invisible_duration), INVISIBLE_MIN_MS)
+        wanted_ms = _invisible(max(milliseconds(request.invisible_duration), INVISIBLE_MIN_MS))
+        failures = self._renewal.failures(request.receipt_handle)
+        if failures is not None and exchange.client.language == NODE:
+            # It asks for milliseconds where its policy says seconds: all attempts would be used up within a minute.
+            wanted_ms = max(wanted_ms, 1000 * BACKOFF_S[min(failures, len(BACKOFF_S) - 1)])
         (answer,) = yield [hide_request(group, real_topic(topic, group, handle.retry), handle, wanted_ms)]
         if answer.code != ResponseCode.SUCCESS:
             return pb.ChangeInvisibleDurationResponse(status=status_of(answer))
@@ -177,7 +187,7 @@ class Receiving(Feature):
         """The message becomes a dead letter, and is done."""
         group, topic = request.group.name, request.topic.name
         position = request.receipt_handle.rpartition(" ")[2]
-        if not position.isdigit():
+        if not position.isdecimal() or len(position) > 18:
             raise Refusal(Code.INVALID_RECEIPT_HANDLE, "the receipt handle is none that came with a message")
         back = SendBackHeader(
             offset=int(position), group=group, delay_level=-1, origin_msg_id=request.message_id, origin_topic=topic
@@ -189,6 +199,26 @@ class Receiving(Feature):
                 exchange, pb.AckMessageRequest(group=request.group, topic=request.topic, entries=entries)
             )
         return pb.ForwardMessageToDeadLetterQueueResponse(status=status_of(answer))
+
+
+def _invisible(ms: int) -> int:
+    if not 0 < ms <= INVISIBLE_MAX_MS:
+        raise Refusal(Code.ILLEGAL_INVISIBLE_TIME, f"an invisible time of {ms} ms: 1 to {INVISIBLE_MAX_MS} are allowed")
+    return ms
+
+
+def _with_tags(client: Client, header: PopHeader, found: Sequence[Popped]) -> list[Popped]:
+    """Those that have a wanted tag; the others are done. A pop compares hashes, and gRPC clients compare nothing."""
+    tags = {tag.encode() for tag in tags_in(header.exp)} if header.exp_type == "TAG" else set()
+    if not tags or b"*" in tags:
+        return list(found)
+    wanted = []
+    for each in found:
+        if each.handle.retry != NORMAL or get(each.record.properties, b"TAGS") in tags:
+            wanted.append(each)
+        else:
+            client.tell([ack_request(header.consumer_group, each.topic, each.handle)])
+    return wanted
 
 
 def _text(own: frozenset[int] | None) -> str:

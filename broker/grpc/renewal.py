@@ -1,9 +1,10 @@
 """Messages that push consumers work on stay invisible for as long as their client is there.
 
-A push consumer names no time. Its messages are given out for a minute, and that is prolonged while the client holds
-its telemetry stream open: a slow handler keeps its message, a dead client's come again within the minute. Prolonging
-gives a message a new handle, which the client does not know; so what it says of the first one is looked up here. A
-client that goes on at another replica meanwhile is told that its handle counts no more, and gets the message again.
+A push consumer names no time. Its messages are given out for a minute, and that is prolonged until the client ends its
+telemetry stream or its connection: a slow handler keeps its message, a dead client's come again within the minute.
+Prolonging gives a message a new handle, which the client does not know; so what it says of the first one is looked up
+here. A client that goes on at another replica meanwhile is told that its handle counts no more, and gets the message
+again. That is why a message is prolonged only when it has been out for a while.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ __all__ = ["KEPT_MS", "Renewal", "receipt_of"]
 KEPT_MS: Final = 60_000
 LONGEST_S: Final = 3 * 3600.0
 """A handler that hangs must not keep its message for ever."""
-EVERY_S: Final = 20.0
+EVERY_S: Final = 15.0
 
 
 @dataclass(slots=True)
@@ -36,8 +37,13 @@ class _Kept:
     topic: str
     """Where the message lies."""
     handle: Handle
+    failures: int
+    """Of earlier deliveries."""
+    since: float
     until: float
     """Kept no longer than this."""
+    prolonging: bool = False
+    """The next handle is on its way."""
 
 
 class Renewal:
@@ -49,19 +55,28 @@ class Renewal:
 
     def took(self, client: Client, group: str, found: Iterable[Popped]) -> None:
         """A push consumer got these."""
-        until = trio.current_time() + LONGEST_S
+        now = trio.current_time()
         for each in found:
-            self._kept[receipt_of(each)] = _Kept(client, group, each.topic, each.handle, until)
+            failures = each.record.reconsume_times + each.count
+            self._kept[receipt_of(each)] = _Kept(client, group, each.topic, each.handle, failures, now, now + LONGEST_S)
 
     def current(self, receipt: str) -> Handle:
-        """The handle that counts now. Raises `Refusal` for what is none."""
+        """The handle that counts now, of a message whose handler has ended. Raises `Refusal`."""
         kept = self._kept.get(receipt)
         if kept is not None:
+            kept.until = min(kept.until, trio.current_time() + EVERY_S)  # in case that the client gives up asking
+            if kept.prolonging:
+                raise Refusal(Code.TOO_MANY_REQUESTS, "the message's invisible time is being prolonged: ask again")
             return kept.handle
         try:
             return Handle.parse(receipt)
         except ProtocolError as error:
             raise Refusal(Code.INVALID_RECEIPT_HANDLE, str(error)) from None
+
+    def failures(self, receipt: str) -> int | None:
+        """How often the message failed before; None when no push consumer holds it."""
+        kept = self._kept.get(receipt)
+        return kept.failures if kept is not None else None
 
     def settled(self, receipt: str) -> None:
         """Its client has said what becomes of the message."""
@@ -74,13 +89,15 @@ class Renewal:
             await trio.sleep(EVERY_S)
             now = trio.current_time()
             for receipt, kept in list(self._kept.items()):
-                if kept.client.telemetry is None or kept.until <= now:
+                if kept.client.left or kept.until <= now:
                     del self._kept[receipt]
-                else:
+                elif now - kept.since >= EVERY_S and not kept.prolonging:
                     clients.start(kept.client, self._prolong(receipt, kept))
 
     def _prolong(self, receipt: str, kept: _Kept) -> Steps:
+        kept.prolonging = True
         (answer,) = yield [hide_request(kept.group, kept.topic, kept.handle, KEPT_MS)]
+        kept.prolonging = False
         if answer.code == ResponseCode.SUCCESS:
             kept.handle = hidden(kept.handle, answer.ext)
         elif answer.code == ResponseCode.NO_MESSAGE:

@@ -1,8 +1,7 @@
-"""What producers call: send, end a transaction, recall a delayed message.
+"""SendMessage.
 
 A producer has no group here, so its topics stand for it: a transaction is checked with any producer that named the
-topic in its settings (`broker.grpc.clients`). The transaction id is ours to shape: it says where the half message lies,
-so that it can be ended at any replica and after any failover.
+topic in its settings (`broker.grpc.clients`).
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ from broker.features.feature import Feature, ReplicaContext
 from broker.grpc.messages import body_of, milliseconds, properties_of, type_of
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import Exchange, Steps
+from trimq.grpc.decisions import transaction_id
 from trimq.grpc.route import QUEUES_OF_NEW
 from trimq.grpc.status import Code, Refusal, common, status_of
 from trimq.message.ids import parse_offset_message_id
@@ -21,7 +21,6 @@ from trimq.message.names import DEFAULT_TOPIC
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.send import SendResponse
-from trimq.wire.headers.transaction import EndTransactionHeader, RecallHeader, RecallResponse
 
 __all__ = ["ACCEPTED", "Sending"]
 
@@ -41,7 +40,6 @@ _STORED: Final = frozenset(
         ResponseCode.SLAVE_NOT_AVAILABLE,
     }
 )
-_COMMIT, _ROLLBACK = 8, 12
 
 
 class Sending(Feature):
@@ -117,36 +115,4 @@ class Sending(Feature):
             entry.recall_handle = stored.recall_handle
             if message.system_properties.message_type == pb.TRANSACTION:
                 _, position = parse_offset_message_id(stored.msg_id)
-                entry.transaction_id = transaction_id(stored.queue_offset, position)
-
-    def end_transaction(self, exchange: Exchange, request: pb.EndTransactionRequest) -> Steps:
-        decided = {pb.COMMIT: _COMMIT, pb.ROLLBACK: _ROLLBACK}.get(request.resolution)
-        if decided is None:
-            raise Refusal(Code.BAD_REQUEST, "a transaction is ended by COMMIT or ROLLBACK")
-        offset, _, position = request.transaction_id.partition("-")
-        if not (offset.isdigit() and position.isdigit()):
-            raise Refusal(Code.INVALID_TRANSACTION_ID, "the transaction id is none that a send was answered with")
-        header = EndTransactionHeader(
-            producer_group=request.topic.name,
-            tran_state_table_offset=int(offset),
-            commit_log_offset=int(position),
-            commit_or_rollback=decided,
-            from_transaction_check=request.source == pb.SOURCE_SERVER_CHECK,
-            msg_id=request.message_id,
-            transaction_id=request.message_id,
-            topic=request.topic.name,
-        )
-        (answer,) = yield [Command(code=RequestCode.END_TRANSACTION, ext=header.to_ext())]
-        return pb.EndTransactionResponse(status=status_of(answer))
-
-    def recall(self, exchange: Exchange, request: pb.RecallMessageRequest) -> Steps:
-        header = RecallHeader(topic=request.topic.name, recall_handle=request.recall_handle)
-        (answer,) = yield [Command(code=RequestCode.RECALL_MESSAGE, ext=header.to_ext())]
-        if answer.code != ResponseCode.SUCCESS:
-            return pb.RecallMessageResponse(status=status_of(answer))
-        return pb.RecallMessageResponse(status=status_of(answer), message_id=RecallResponse.from_ext(answer.ext).msg_id)
-
-
-def transaction_id(queue_offset: int, position: int) -> str:
-    """Where a half message lies."""
-    return f"{queue_offset}-{position}"
+                entry.transaction_id = transaction_id(self._config.broker_name, stored.queue_offset, position)

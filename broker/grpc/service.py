@@ -7,9 +7,8 @@ limits, and the way to the leader are those of any request.
 from __future__ import annotations
 
 import hmac
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha1
-from typing import TYPE_CHECKING
 
 from broker.features.feature import ReplicaContext
 from broker.features.pop.choosing import PopWaits
@@ -20,12 +19,10 @@ from broker.grpc.renewal import Renewal
 from broker.grpc.sending import ACCEPTED, Sending
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import Client, Clients, Kind
+from trimq.grpc.decisions import Decisions
 from trimq.grpc.route import EVERY_TYPE, Routing
 from trimq.grpc.status import Code, Refusal
 from trimq.wire.signature import Credentials
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 __all__ = ["open_calls"]
 
@@ -60,8 +57,7 @@ def open_calls(
             pb.NotifyClientTerminationRequest, pb.NotifyClientTerminationResponse, membership.goodbye
         ),
         "SendMessage": Kind(pb.SendMessageRequest, pb.SendMessageResponse, sending.send),
-        "EndTransaction": Kind(pb.EndTransactionRequest, pb.EndTransactionResponse, sending.end_transaction),
-        "RecallMessage": Kind(pb.RecallMessageRequest, pb.RecallMessageResponse, sending.recall),
+        **Decisions(replica.config.broker_name).kinds,
         "ReceiveMessage": Kind(
             pb.ReceiveMessageRequest, pb.ReceiveMessageResponse, receiving.receive, receiving.nothing
         ),
@@ -80,6 +76,7 @@ def open_calls(
         membership,
         serve,
         login=lambda metadata: _login(replica, metadata),
+        guarded=lambda: replica.access.on,
         cancelled=waits.cancelled,
         closed=closed,
     )

@@ -327,7 +327,8 @@ class ClientTable:
 
     def _known(self, link: Link, client_id: str, now: float) -> tuple[set[str], set[str]]:
         """The groups of a connection, by kind; enters its client id."""
-        self.doubles.spoke(client_id, link, now)
+        if not getattr(link, "one_of_several", False):
+            self.doubles.spoke(client_id, link, now)
         self._by_id.setdefault(client_id, {}).setdefault(link)
         self._ids.setdefault(link, {}).setdefault(client_id)
         return self._links.setdefault(link, (set(), set()))

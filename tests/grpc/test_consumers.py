@@ -11,8 +11,11 @@ import trio
 from broker.features.pop.choosing import PopWait
 from broker.grpc import renewal
 from tests.broker.support import open_local
+from tests.broker.test_transactions import send_half
 from tests.grpc.clients import Consumer, consumer_of
-from trimq.grpc.calls import Exchange
+from trimq.grpc import calls
+from trimq.grpc import rocketmq_pb2 as pb
+from trimq.grpc.calls import NODE, Client, Exchange
 from trimq.grpc.status import Code
 
 pytestmark = pytest.mark.trio
@@ -87,3 +90,90 @@ async def test_polls_that_their_client_gave_up_leave_nothing_behind(autojump_clo
         gc.collect()
         left = Counter(type(each).__name__ for each in gc.get_objects() if isinstance(each, Exchange | PopWait))
         assert left["Exchange"] < 10 and left["PopWait"] < 10  # noqa: PT018
+
+
+@pytest.mark.parametrize(("wanted", "other"), [("Aa", "BB"), ("x" * 16_384, "x" * 16_383)], ids=["same hash", "long"])
+async def test_a_filter_lets_its_tag_through_and_no_other(autojump_clock, wanted, other):
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as consumer:
+        for tag in (other, wanted, other):
+            await user.send("t", b"work", props={"TAGS": tag})
+        only = {"type": pb.TAG, "expression": wanted}
+        _, [message] = await consumer.receive(filter_expression=only)
+        assert message.system_properties.tag == wanted
+        assert await consumer.ack(message) == Code.OK
+        for _ in range(5):
+            assert await consumer.receive(filter_expression=only) == (Code.MESSAGE_NOT_FOUND, [])
+
+
+async def test_a_property_that_fits_no_field_does_not_keep_a_message_back(autojump_clock):
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as consumer:
+        await user.send("t", b"work", props={"_SYS_MSG_PRIORITY_": "9" * 12, "TIMER_OUT_MS": "²"})
+        _, [message] = await consumer.receive()
+        assert message.body == b"work"
+
+
+async def test_an_invisible_time_over_the_limit_has_its_own_code(autojump_clock):
+    async with open_local() as (replica, _, world), consumer_of(world, replica, "me@1") as consumer:
+        request = pb.ReceiveMessageRequest(invisible_duration={"seconds": 12 * 3600 + 1})
+        [answer] = await consumer.ask("ReceiveMessage", request)
+        assert answer.status.code == Code.ILLEGAL_INVISIBLE_TIME
+
+
+async def test_an_acknowledgement_that_meets_a_renewal_is_asked_for_again(autojump_clock):
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as consumer:
+        await user.send("t", b"work")
+        _, [message] = await consumer.receive()
+        with pytest.MonkeyPatch.context() as patch:
+            held = []
+            patch.setattr(Client, "send", lambda *answer: held.append(answer))
+            await trio.sleep(2 * renewal.EVERY_S + 1)
+        assert await consumer.ack(message) == Code.TOO_MANY_REQUESTS
+        [answer] = held
+        Client.send(*answer)
+        assert await consumer.ack(message) == Code.OK
+
+
+async def test_what_fails_at_a_push_consumer_of_node_waits_longer_each_time(autojump_clock):
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as consumer:
+        consumer.about["x_mq_language"] = NODE
+        await user.send("t", b"work")
+        _, [message] = await consumer.receive()
+        for seconds in (1, 5, 10):
+            request = pb.ChangeInvisibleDurationRequest(
+                group={"name": "g"},
+                topic=message.topic,
+                receipt_handle=message.system_properties.receipt_handle,
+                invisible_duration={"nanos": 2_000_000},
+            )
+            began = trio.current_time()
+            await consumer.ask("ChangeInvisibleDuration", request)
+            _, [message] = await consumer.receive()
+            assert trio.current_time() - began == pytest.approx(seconds, abs=1.5)
+
+
+async def test_a_producer_without_a_stream_uses_up_no_checks(autojump_clock):
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as producer:
+        said = pb.TelemetryCommand(settings={"publishing": {"topics": [{"name": "t"}]}})
+        await producer.ended(producer.call("Telemetry", said.SerializeToString(), **producer.about))
+        await send_half(user, "t", b"paid", group="t")
+        for _ in range(10):
+            await producer.ask("Heartbeat", pb.HeartbeatRequest())
+            await trio.sleep(10)
+        assert replica.state.transactions.open[0].checks == 0
+        [answer] = await producer.ask("NotifyClientTermination", pb.NotifyClientTerminationRequest())
+        assert answer.status.code == Code.OK
+
+
+async def test_a_connection_carries_so_many_clients(autojump_clock, monkeypatch):
+    monkeypatch.setattr(calls, "CLIENTS_MAX", 2)
+    async with open_local() as (replica, _, world), consumer_of(world, replica, "first") as shared:
+
+        async def beat(name):
+            shared.about["x_mq_client_id"] = name
+            [answer] = await shared.ask("Heartbeat", pb.HeartbeatRequest())
+            return answer.status.code
+
+        await shared.subscribe()
+        assert [await beat(name) for name in "abc"] == [Code.OK] * 3
+        await shared.subscribe()
+        assert [await beat(name) for name in ("d", "first")] == [Code.TOO_MANY_REQUESTS, Code.OK]

@@ -30,12 +30,16 @@ from trimq.wire.codes import LanguageCode, language_of
 from trimq.wire.command import FLAG_ONEWAY, Command, decode, encode
 from trimq.wire.signature import Credentials
 
-__all__ = ["Asked", "Client", "Clients", "Exchange", "Kind", "Steps", "Telemetry"]
+__all__ = ["NODE", "Asked", "Client", "Clients", "Exchange", "Kind", "Steps", "Telemetry"]
 
 log = logging.getLogger(__name__)
 
 SERVICE: Final = "/apache.rocketmq.v2.MessagingService/"
 TELEMETRY: Final = SERVICE + "Telemetry"
+NODE: Final = "HTTP"
+"""The language that Node's client names."""
+CLIENTS_MAX: Final = 1_024
+"""Of one connection, which all clients of a Node process share. The oldest one without a stream makes room."""
 
 Asked: TypeAlias = Sequence[Command]
 Steps: TypeAlias = Generator[Asked, Asked, Message | Sequence[Message]]
@@ -98,13 +102,18 @@ class Exchange:
 class Client:
     """One gRPC client on one connection. To the broker it is a connection like any (`ReplyTo`)."""
 
-    def __init__(self, clients: Clients, connection: GrpcConnection, client_id: str, language: str) -> None:
+    one_of_several: Final = True
+    """Its id on another connection is no mistake: clients open one for each list of addresses that routes name."""
+
+    def __init__(self, clients: Clients, connection: GrpcConnection, client_id: str, said: Mapping[str, str]) -> None:
         self.id = client_id
         self.peer = connection.peer
         self.local = connection.local
-        self.language = language
-        """As its headers say: HTTP means Node."""
+        self.language = said.get("x-mq-language", "")
+        self.version = said.get("x-mq-client-version", "")
         self.closed = False
+        self.left = False
+        """Its stream or its connection has ended. (After a failover Go's works for minutes without a stream.)"""
         self.credentials: Credentials | None = None
         """Of the call that is being served: what it asks is signed with them."""
         self.telemetry: Call | None = None
@@ -171,7 +180,7 @@ class Client:
                     self._clients.advance(exchange, exchange.answers)
 
 
-_LANGUAGES: Final[Mapping[str, int]] = {"HTTP": LanguageCode.NODE_JS, "GOLANG": LanguageCode.GO}
+_LANGUAGES: Final[Mapping[str, int]] = {NODE: LanguageCode.NODE_JS, "GOLANG": LanguageCode.GO}
 
 
 class Clients:
@@ -188,6 +197,7 @@ class Clients:
         serve: Callable[[Any, Sequence[bytes]], object],  # Any: a client passes for any connection
         *,
         login: Callable[[Mapping[str, str]], Credentials | None] = lambda metadata: None,
+        guarded: Callable[[], bool] = lambda: False,
         cancelled: Callable[[Client, Sequence[int]], Iterable[int]] = lambda client, opaques: (),
         closed: Callable[[Client], None] = lambda client: None,
     ) -> None:
@@ -198,6 +208,8 @@ class Clients:
         """Serves remoting frames, each without its length word."""
         self._login = login
         """What a client's requests are signed with, from its call's headers. Raises `Refusal`."""
+        self._guarded = guarded
+        """Whether clients have to log in."""
         self._cancelled = cancelled
         """Told which of its requests a client waits for no more; returns those that will have no answer."""
         self._closed = closed
@@ -211,11 +223,16 @@ class Clients:
         elif call.path not in self._kinds:
             call.finish(Status.UNIMPLEMENTED, f"{call.path} is not served here")
 
-    def on_message(self, call: Call, message: bytes) -> None:
-        """A unary call's request, or something that a client says on its open stream."""
+    def on_message(self, call: Call, message: bytes) -> bool:
+        """A unary call's request, or something that a client says on its open stream. False: it is a stranger."""
         if call.path == TELEMETRY:
             self._told(call, message)
-            return
+        else:
+            self._requested(call, message)
+        client = call.data.client if isinstance(call.data, Exchange) else call.data
+        return client is not None and (client.credentials is not None or not self._guarded())
+
+    def _requested(self, call: Call, message: bytes) -> None:
         kind = self._kinds[call.path]
         if call.data is not None:
             call.finish(Status.INVALID_ARGUMENT, "one request to a call")
@@ -237,11 +254,12 @@ class Clients:
     def _told(self, call: Call, message: bytes) -> None:
         try:
             client = self._client(call)
-            client.telemetry = call
+            client.telemetry, client.left = call, False
             call.data = client
             self.telemetry.said(client, TelemetryCommand.FromString(message))
         except Refusal as refusal:
-            call.finish(Status.INVALID_ARGUMENT, refusal.status.message)
+            unknown = refusal.status.code == Code.UNAUTHORIZED
+            call.finish(Status.UNAUTHENTICATED if unknown else Status.INVALID_ARGUMENT, refusal.status.message)
         except DecodeError as error:
             call.finish(Status.INVALID_ARGUMENT, f"the command cannot be read: {error}")
 
@@ -257,7 +275,7 @@ class Clients:
         at = call.data
         if isinstance(at, Client):
             if at.telemetry is call:
-                at.telemetry = None
+                at.telemetry, at.left = None, True
                 self.telemetry.left(at)
         elif isinstance(at, Exchange) and not delivered:
             if at.steps is not None:
@@ -288,10 +306,13 @@ class Clients:
     def on_closed(self, connection: GrpcConnection) -> None:
         """All clients of this connection are gone."""
         for client in (connection.data or {}).values():
-            self._flush(client)  # what was given back above
-            client.closed = True
-            self.telemetry.left(client)
-            self._closed(client)
+            self._drop(client)
+
+    def _drop(self, client: Client) -> None:
+        self._flush(client)  # what was given back for it
+        client.closed = client.left = True
+        self.telemetry.left(client)
+        self._closed(client)
 
     # --- serving
 
@@ -299,14 +320,19 @@ class Clients:
         client_id = call.metadata.get("x-mq-client-id", "")
         if not client_id:
             raise Refusal(Code.CLIENT_ID_REQUIRED, "the header x-mq-client-id is missing")
+        credentials = self._login(call.metadata)
         known = call.connection.data
         if known is None:
             known = call.connection.data = {}
         client: Client | None = known.get(client_id)
         if client is None:
-            client = Client(self, call.connection, client_id, call.metadata.get("x-mq-language", ""))
-            known[client_id] = client
-        client.credentials = self._login(call.metadata)
+            if len(known) >= CLIENTS_MAX:
+                idle = next((each for each in known.values() if each.telemetry is None), None)
+                if idle is None:
+                    raise Refusal(Code.TOO_MANY_REQUESTS, f"at most {CLIENTS_MAX} clients may share one connection")
+                self._drop(known.pop(idle.id))
+            client = known[client_id] = Client(self, call.connection, client_id, call.metadata)
+        client.credentials = credentials
         return client
 
     def start(self, client: Client, steps: Steps) -> None:
@@ -318,7 +344,9 @@ class Clients:
         call, kind, steps = exchange.call, exchange.kind, exchange.steps
         assert steps is not None
         try:
-            exchange.client.ask(exchange, steps.send(answers))  # type: ignore[arg-type]  # None begins a generator
+            while not (requests := steps.send(answers)):  # type: ignore[arg-type]  # None begins a generator
+                answers = ()
+            exchange.client.ask(exchange, requests)
             return
         except StopIteration as done:
             response = done.value

@@ -2,7 +2,8 @@
 
 Clients connect to exactly what is said here. Each replica group is a broker with id 0 that takes and gives; its
 addresses are those of all its replicas, the leader's first, since any replica passes requests on. Most clients go on at
-the next address by themselves when one is gone. Node and Rust fail at a second address, so they get the leader's alone.
+the next address by themselves when one is gone. Those that fail at a second address get the leader's alone, and so do
+all where the addresses are host names: the protocol has no list of these.
 
 A client asks for routes at the address that its user configured, and names it. What it is told of servers on this host
 follows from that (`Routing.seen`): so port mappings, containers and host names work without a setting. Brokers that
@@ -16,7 +17,7 @@ from collections.abc import Callable, Generator, Sequence
 from typing import Final
 
 from trimq.grpc import rocketmq_pb2 as pb
-from trimq.grpc.calls import Asked, Client, Exchange, Steps
+from trimq.grpc.calls import NODE, Asked, Client, Exchange, Steps
 from trimq.grpc.status import OK, status_of
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.wire.body.route import TopicRouteData
@@ -26,8 +27,9 @@ from trimq.wire.command import Command
 __all__ = ["EVERY_TYPE", "QUEUES_OF_NEW", "Routing"]
 
 EVERY_TYPE: Final = (pb.NORMAL, pb.FIFO, pb.DELAY, pb.TRANSACTION)
-_ONE_ADDRESS: Final = frozenset({"HTTP", "RUST"})
-"""What Node and Rust say of themselves."""
+_NODE_JOINS: Final = frozenset({"1.0.8"})
+"""Versions of Node's client that join the addresses with commas and give the text to gRPC, which takes it for one host
+name unless it begins with `ipv4:`. A later one may put that in front by itself."""
 _READ, _WRITE = 4, 2
 QUEUES_OF_NEW: Final = 4
 """Of a topic that its first message creates, where the template has so many."""
@@ -104,13 +106,29 @@ class Routing:
         if self._address in told and (here := self.seen(client, self._address)) != self._address:
             # An address was translated on the way here. Perhaps the other replicas cannot be reached at theirs.
             found = [here, *(each for each in found if each != here)]
-        if client.language in _ONE_ADDRESS:
-            found = found[:1]
-        elif len(found) > 1 and client.dialled is not None and client.dialled.scheme == pb.DOMAIN_NAME:
-            found = told  # several addresses are no names: clients refuse that
-        parts = [each.rpartition(":") for each in found]
-        hosts = [pb.Address(host=host.strip("[]"), port=int(port)) for host, _, port in parts]
-        return pb.Endpoints(scheme=scheme_of(hosts[0].host), addresses=hosts)
+        hosts = [_address(each) for each in found]
+        if len(hosts) > 1:
+            for each in hosts:
+                each.host = "127.0.0.1" if each.host == "localhost" else each.host
+            if len(_schemes(hosts)) > 1:
+                hosts = [_address(each) for each in told]  # it knows this host by name, the others by number
+        scheme = scheme_of(hosts[0].host)
+        if len(_schemes(hosts)) > 1 or scheme == pb.DOMAIN_NAME:
+            del hosts[1:]
+        elif client.language == NODE and client.version in _NODE_JOINS and scheme == pb.IPV4 and len(hosts) > 1:
+            hosts[0].host = f"ipv4:{hosts[0].host}"
+        elif client.language in (NODE, "RUST"):
+            del hosts[1:]
+        return pb.Endpoints(scheme=scheme, addresses=hosts)
+
+
+def _address(text: str) -> pb.Address:
+    host, _, port = text.rpartition(":")
+    return pb.Address(host=host.strip("[]"), port=int(port))
+
+
+def _schemes(addresses: Sequence[pb.Address]) -> set[pb.AddressScheme]:
+    return {scheme_of(each.host) for each in addresses}
 
 
 def _route_request(topic: str) -> Command:

@@ -7,17 +7,17 @@ at once, or tried again each second.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import Final
 
 from google.protobuf.duration_pb2 import Duration
+from google.protobuf.message import Message
 
 from trimq.grpc import rocketmq_pb2 as pb
-from trimq.grpc.calls import Client
+from trimq.grpc.calls import Client, Kind, Steps
 from trimq.grpc.status import OK
 from trimq.wire.command import Command
 
-__all__ = ["BODY_MAX", "SettingsOnly", "answer"]
+__all__ = ["BACKOFF_S", "BODY_MAX", "SettingsOnly", "answer"]
 
 BODY_MAX: Final = 4_128_768
 """A little below 4 MiB: some clients receive no larger gRPC message, and a message is more than its body."""
@@ -31,7 +31,6 @@ def answer(
     *,
     ordered: bool = False,
     attempts: int = 17,
-    backoff_s: Sequence[int] = BACKOFF_S,
     body_max: int = BODY_MAX,
 ) -> pb.TelemetryCommand:
     """What the client is told. `attempts` and the order are its consumer group's."""
@@ -44,18 +43,27 @@ def answer(
         settings.subscription.long_polling_timeout.CopyFrom(Duration(seconds=POLL_S))
         only_exponential = said.user_agent.language == pb.NODE_JS
         settings.backoff_policy.CopyFrom(
-            _exponential(attempts, 1000, 7_200_000) if only_exponential else _steps(attempts, backoff_s)
+            _exponential(attempts, 1000, 7_200_000) if only_exponential else _steps(attempts)
         )
     else:
         settings.publishing.max_body_size = min(body_max, BODY_MAX)
-        settings.publishing.validate_message_type = True
+        # The broker checks types. A route cannot name all: clients fail at one that is newer than they are (PRIORITY).
+        settings.publishing.validate_message_type = False
         settings.backoff_policy.CopyFrom(_exponential(3, 10, 1000))
     return pb.TelemetryCommand(status=OK, settings=settings)
 
 
 class SettingsOnly:
     """The telemetry stream at a server that has nothing else to say: some clients open one before they ask for a
-    route."""
+    route, and send heartbeats and their goodbye there."""
+
+    def __init__(self) -> None:
+        self.kinds = {
+            "Heartbeat": _noted(pb.HeartbeatRequest, pb.HeartbeatResponse(status=OK)),
+            "NotifyClientTermination": _noted(
+                pb.NotifyClientTerminationRequest, pb.NotifyClientTerminationResponse(status=OK)
+            ),
+        }
 
     def said(self, client: Client, command: pb.TelemetryCommand) -> None:
         if command.HasField("settings") and client.telemetry is not None:
@@ -68,8 +76,16 @@ class SettingsOnly:
         """Nothing is kept."""
 
 
-def _steps(attempts: int, backoff_s: Sequence[int]) -> pb.RetryPolicy:
-    steps = [Duration(seconds=each) for each in backoff_s]
+def _noted(request: type[Message], response: Message) -> Kind:
+    def steps(*_: object) -> Steps:
+        yield ()
+        return response
+
+    return Kind(request, type(response), steps)
+
+
+def _steps(attempts: int) -> pb.RetryPolicy:
+    steps = [Duration(seconds=each) for each in BACKOFF_S]
     return pb.RetryPolicy(max_attempts=attempts, customized_backoff=pb.CustomizedBackoff(next=steps))
 
 

@@ -401,7 +401,8 @@ class PopChoosing(Feature):
         if turn % RETRY_FIRST_EVERY == 0:
             yield from again
         if wait.queue != ANY_QUEUE:
-            yield NORMAL, topic, wait.queue
+            if wait.own is None or wait.queue in wait.own:
+                yield NORMAL, topic, wait.queue
         else:
             for number in range(topic.read_queues):
                 queue = (turn + number) % topic.read_queues
