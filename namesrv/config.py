@@ -12,6 +12,7 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
+from namesrv.addresses import RULES, Rule
 from trimq import typed_values as values
 from trimq.remoting.tls import ServerTls
 from trimq.typed_text import Settings, read_properties, read_settings, real_path
@@ -40,6 +41,8 @@ class NamesrvConfig:
     """Milliseconds between two looks for brokers that fell silent."""
     admin_allow_from: str = ""
     """Addresses and networks (`10.0.0.7;10.1.0.0/16`), besides this machine, that may change what clients are told."""
+    addresses_by_network: tuple[Rule, ...] = ()
+    """What clients of some networks are told instead of a broker's registered address. A trimq extension."""
     web_socket_enable: bool = True
     """The WebSocket gateway on listenPort + 4, where browsers ask for routes. A trimq extension, as the next one."""
     web_socket_allowed_origins: tuple[str, ...] = ()
@@ -87,6 +90,7 @@ _PARSERS: Mapping[str, Parser] = {
     "enable_all_topic_list": values.boolean(),
     "enable_topic_list": values.boolean(),
     "admin_allow_from": values.networks(),
+    "addresses_by_network": RULES,
     "scan_not_active_broker_interval": values.integer(100, 60_000, unit="ms"),
     "web_socket_enable": values.boolean(),
     "web_socket_allowed_origins": values.origins(),
@@ -148,6 +152,8 @@ def to_properties(config: NamesrvConfig) -> str:
         value = getattr(config, field)
         if value is None or isinstance(value, Credentials):
             continue
-        text = str(value).lower() if isinstance(value, bool) else ";".join(value) if isinstance(value, tuple) else value
+        if isinstance(value, tuple):
+            value = ";".join(map(str, value))
+        text = str(value).lower() if isinstance(value, bool) else value
         lines.append(f"{key}={text}\n")
     return "".join(lines)

@@ -2,6 +2,8 @@
 
 Requests are answered in the pass that reads them; the one exception, key-value changes, go through a single writer
 task, one after the other, so that an answer always means "on the disk" and the file is never written twice at once.
+What a gRPC producer decides here about a message (`trimq.grpc.decisions`) is passed on to its broker, without any
+account of the name server's own.
 Several name servers know nothing of each other: brokers tell all of them everything.
 """
 
@@ -9,23 +11,28 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import NoReturn
 
 import trio
 
+from namesrv.addresses import for_client
 from namesrv.config import NamesrvConfig
 from namesrv.kv_config import KVConfig, KVFull, KVStore
 from namesrv.processor import KVChange, Processor, Request
 from namesrv.route_info import expire_silent_brokers
 from trimq.env import Network, TaskStatus
+from trimq.errors import Disconnected
 from trimq.grpc import rocketmq_pb2 as pb
-from trimq.grpc.calls import Clients, Kind
+from trimq.grpc.calls import Client, Clients, Kind
+from trimq.grpc.decisions import Decisions
 from trimq.grpc.route import Routing
 from trimq.grpc.settings import SettingsOnly
+from trimq.remoting.client import RemotingClient, open_remoting_client
 from trimq.remoting.gateway import Gateway
 from trimq.remoting.server import Connection, Limits, RemotingServer
 from trimq.remoting.websocket import PORT_OFFSET
-from trimq.wire.codes import ResponseCode
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command, decode, response_to
 
 __all__ = ["NameServer", "serve_namesrv"]
@@ -34,6 +41,10 @@ log = logging.getLogger(__name__)
 
 KV_WAITING_MAX = 100
 """Key-value changes that may wait for the disk; administrators make them by hand."""
+PASSING_MAX = 256
+"""Requests of gRPC clients that are on their way to a broker."""
+PASSING_S = 5.0
+_WITH_ADDRESSES = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
 
 
 class NameServer:
@@ -50,11 +61,21 @@ class NameServer:
             command = decode(frame)
             if command.is_response:
                 continue  # nobody asked
-            answer = self.processor.process(Request(command, conn.id, conn.peer, now, conn.local))
+            answer = self.answer(Request(command, conn.id, conn.peer, now, conn.local))
             if isinstance(answer, KVChange):
                 self._queue_kv(conn, command, answer)
             elif not command.is_oneway:
                 conn.send(answer)
+
+    def answer(self, request: Request) -> bytes | KVChange:
+        """The processor's, with the addresses by which this client reaches the brokers."""
+        command, processor = request.command, self.processor
+        answer = processor.process(request)
+        if command.code not in _WITH_ADDRESSES or isinstance(answer, KVChange):
+            return answer
+        peer = command.ext.get("clientAddr", request.peer)  # a broker asks for a client
+        brokers = (address for group in processor.table.groups() for address in group.addrs().values())
+        return for_client(answer, processor.config.addresses_by_network, peer, request.local, brokers)
 
     def on_closed(self, conn: Connection) -> None:
         for replica in self.processor.table.connection_closed(conn.id):
@@ -95,6 +116,44 @@ class NameServer:
         return ResponseCode.SUCCESS, ""
 
 
+class GrpcRequests:
+    """Serves the requests that gRPC calls become: those that name a broker go there."""
+
+    def __init__(self, server: NameServer, brokers: RemotingClient, nursery: trio.Nursery) -> None:
+        self._server = server
+        self._brokers = brokers
+        self._nursery = nursery
+        self._passing = 0
+
+    def serve(self, client: Client, frames: Sequence[bytes]) -> None:
+        for command in map(decode, frames):
+            if "bname" not in command.ext:
+                answer = self._server.answer(Request(command, -1, client.peer, trio.current_time(), client.local))
+                assert isinstance(answer, bytes)
+                client.send(answer)
+            elif self._passing >= PASSING_MAX:
+                client.send(response_to(command, ResponseCode.SYSTEM_BUSY, remark="too many requests for brokers"))
+            else:
+                self._passing += 1
+                self._nursery.start_soon(self._pass_on, client, command)
+
+    async def _pass_on(self, client: Client, command: Command) -> None:
+        name = command.ext["bname"]
+        group = self._server.processor.table.group(name)
+        answer = Command(
+            code=ResponseCode.SYSTEM_ERROR, remark=f"{name[:80]} does not answer the name server: try again"
+        )
+        with trio.move_on_after(PASSING_S):
+            for _, address in sorted(group.addrs().items()) if group is not None else ():
+                with suppress(Disconnected):
+                    answer = await self._brokers.invoke(address, Command(code=command.code, ext=command.ext))
+                    break
+        if answer.code == ResponseCode.NO_PERMISSION:
+            answer.remark += " (a name server cannot log in for a client: give the client the broker's address)"
+        self._passing -= 1
+        client.send(response_to(command, answer.code, ext=answer.ext, remark=answer.remark))
+
+
 async def _open_gateway(
     nursery: trio.Nursery, config: NamesrvConfig, network: Network, remoting: RemotingServer, port: int
 ) -> None:
@@ -125,16 +184,14 @@ async def serve_namesrv(
     server = NameServer(config, kv)
     await server.load_kv()
     failure: OSError | None = None
-    async with trio.open_nursery() as nursery:
+    async with open_remoting_client(network) as brokers, trio.open_nursery() as nursery:
         tls = config.tls
         if tls is not None:
             tls.context()  # files that cannot be used stop the start
-        grpc = Clients()
-        grpc.open(
-            {"QueryRoute": Kind(pb.QueryRouteRequest, pb.QueryRouteResponse, Routing().query)},
-            SettingsOnly(),
-            server.on_frames,
-        )
+        grpc, settings = Clients(), SettingsOnly()
+        route = Kind(pb.QueryRouteRequest, pb.QueryRouteResponse, Routing().query)
+        kinds = {"QueryRoute": route, **settings.kinds, **Decisions().kinds}
+        grpc.open(kinds, settings, GrpcRequests(server, brokers, nursery).serve)
         remoting = RemotingServer(server, limits=limits or Limits(), tls=tls, grpc=grpc)
         try:
             port = await nursery.start(remoting.serve, network, config.bind_address, config.listen_port)

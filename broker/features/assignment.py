@@ -85,6 +85,7 @@ class AssignmentProcessor(Feature):
     async def route(self, request: Request) -> bytes:
         """Code 105, a name server's: passed on to one, for clients that know a broker's address only."""
         header = {key: request.ext[key] for key in ("topic", "acceptStandardJsonOnly") if key in request.ext}
+        header["clientAddr"] = request.reply.peer
         answer = await self._registration.ask(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header))
         if answer is None:
             raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "no name server answers this broker: try again later")

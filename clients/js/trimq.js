@@ -355,6 +355,8 @@ class Client {
       if (known) return known.groups; // an old route is better than none
       throw error;
     }
+    // Brokers name their leader by its registered address; for some networks routes name another one.
+    this.advertised = new Map(answer.ext.advertised?.split(";").map((pair) => pair.split("=")));
     if (answer.code === Answer.TOPIC_NOT_EXIST) return known?.groups ?? null;
     if (answer.code !== Answer.OK) throw new TrimqError(answer.remark, answer.code);
     const data = JSON.parse(text.decode(answer.body));
@@ -441,7 +443,8 @@ class Client {
 
   #noteLeader(name, ext) {
     const term = Number(ext.leaderTerm ?? 0);
-    if (ext.leaderAddr && term >= (this.leaders.get(name)?.term ?? 0)) this.leaders.set(name, { addr: ext.leaderAddr, term });
+    const addr = this.advertised?.get(ext.leaderAddr) ?? ext.leaderAddr;
+    if (addr && term >= (this.leaders.get(name)?.term ?? 0)) this.leaders.set(name, { addr, term });
   }
 
   async #refreshRoutesOf(name) {

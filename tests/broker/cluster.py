@@ -71,6 +71,7 @@ class Node:
     def __init__(self, cluster: Cluster, number: int) -> None:
         self.cluster = cluster
         self.number = number
+        self.ip = node_ip(number)
         self.broker: Broker | None = None
         self.boots = 1
         """Lives of the machine, which power cuts end."""
@@ -86,7 +87,7 @@ class Node:
         cluster = self.cluster
         configs = [cluster.config(self.number, group) for group in range(cluster.groups)]
         try:
-            async with open_broker(configs, cluster.world.env(node_ip(self.number), str(self.boots))) as broker:
+            async with open_broker(configs, cluster.world.env(self.ip, str(self.boots))) as broker:
                 task_status.started(broker)
                 await self._stop.wait()
         finally:
@@ -104,7 +105,7 @@ class Node:
         self.boots += keep != 1.0
         for group in range(self.cluster.groups):
             self.cluster.world.disk(f"n{self.number}/broker-{chr(ord('a') + group)}").crash(keep=keep)
-        self.cluster.world.network.reset(node_ip(self.number))
+        self.cluster.world.network.reset(self.ip)
         self.broker.abort()
         self._stop.set()
         await self._done.wait()

@@ -180,6 +180,7 @@ NAMESRV: Mapping[str, str] = {
     "enableAllTopicList": "answer requests for the list of all topics",
     "enableTopicList": "answer requests for the topics of a cluster or a unit, and for system topics",
     "adminAllowFrom": "who, besides tools on this machine, may change what clients are told",
+    "addressesByNetwork": "`REGISTERED=TOLD@NETWORK`: [the address of a broker](operations.md#addresses) for clients of that network",
     "webSocketEnable": "the WebSocket gateway on `listenPort` + 4",
     "webSocketAllowedOrigins": "web pages that may connect to it, besides those that this address serves",
     "innerClientAuthenticationCredentials": "brokers have to sign with this account, or they are not registered; in their files it is the same line",

@@ -126,7 +126,7 @@ async def _case(namespaces: Namespaces, directory: str, name: str) -> dict[str, 
         async with trio.open_nursery() as nursery:
             for port, to in ports.items():
                 await _pass_on(nursery, port, inside, to)
-            programs = {"grpc": _GRPC, "remoting": _REMOTING} if told else {"grpc": _GRPC}
+            programs = {"grpc": _GRPC, "remoting": _REMOTING} if len(ports) > 1 else {"grpc": _GRPC}
             for kind, program in programs.items():
                 client = [*namespaces.prefix("clients"), sys.executable, "-c", program, f"{OUTER_HOST}:{given}"]
                 try:

@@ -25,4 +25,5 @@ def test_clients_reach_a_broker_behind_nat() -> None:
     for name, (ports, _, _) in CASES.items():
         address = f"{OUTER_HOST}:{max(ports)}"
         assert found[name]["grpc"] == {"told": address, "assigned": address, "got": ["over gRPC"]}, name
-    assert found["other ports, advertised"]["remoting"] == {"got": ["over remoting"]}
+    for name in ("same ports", "other ports, advertised"):
+        assert found[name]["remoting"] == {"got": ["over remoting"]}

@@ -315,7 +315,7 @@ class Instance:
         if hint is None:
             return False
         self._ours[view.name] = True
-        return view.hinted(hint.leader_addr, hint.leader_term)
+        return view.hinted(self.namesrv.advertised.get(hint.leader_addr, hint.leader_addr), hint.leader_term)
 
     # Memberships
 

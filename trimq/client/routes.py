@@ -236,6 +236,8 @@ class NameServers:
 
     def __init__(self, addresses: Sequence[str], remoting: RemotingClient, rng: random.Random) -> None:
         self.addresses = tuple(addresses)
+        self.advertised: dict[str, str] = {}
+        """A broker's address as brokers name it → as routes do, where that differs for our network."""
         self._remoting = remoting
         self._current = rng.randrange(len(self.addresses))
 
@@ -252,7 +254,7 @@ class NameServers:
             addr = self.addresses[self._current]
             try:
                 with anyio.fail_after(ANSWER_S):
-                    return await self._remoting.invoke(addr, command)
+                    return self._note_addresses(addr, await self._remoting.invoke(addr, command))
             except Disconnected as error:
                 failures.append(error.message)
             except TimeoutError:
@@ -263,6 +265,14 @@ class NameServers:
             f"no name server answers: {'; '.join(failures)}",
             advice="check the name server's address and that it runs",
         )
+
+    def _note_addresses(self, dialled: str, answer: Command) -> Command:
+        if pairs := answer.ext.get("advertised"):
+            self.advertised = dict(each.partition("=")[::2] for each in pairs.split(";"))
+        (outer, _, port), (inner, _, same) = dialled.rpartition(":"), answer.ext.get("reachedAt", "").rpartition(":")
+        if port == same and outer != inner:
+            self._remoting.detours[inner.strip("[]")] = outer.strip("[]")
+        return answer
 
     async def route(self, topic: str) -> Route | None:
         """The route of a topic, None when no live broker has it. Raises `NoRoute` when no name server answers."""

@@ -415,8 +415,10 @@ class LaneDriver:
         if len(ids) != len(slots):
             ids = ids[:1] * len(slots)
         leader = ext.get("leaderAddr")
-        if leader is not None and leader != link.addr and leader == self._view.leader and self._link is link:
-            self._changing = True
+        if leader is not None and self._link is link:
+            leader = self._instance.namesrv.advertised.get(leader, leader)
+            if leader != link.addr and leader == self._view.leader:
+                self._changing = True
         stored = Stored(queue, first, status, duplicate, at, ids, link.addr, ext.get("recallHandle", ""))
         for place, slot in enumerate(slots):
             slot.place = place

@@ -20,7 +20,7 @@ import logging
 import os
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -310,6 +310,8 @@ class RemotingClient:
         credentials: Credentials | None = None,
         tls: ssl.SSLContext | None = None,
     ) -> None:
+        self.detours: dict[str, str] = {}
+        """A host that may be out of reach → the one that maps its ports."""
         self._network = network
         self._tls = tls
         self._credentials = credentials
@@ -415,7 +417,7 @@ class RemotingClient:
         host, port, websocket = self._target(addr)
         try:
             with anyio.fail_after(CONNECT_S):
-                stream = await self._network.connect(host, port)
+                stream, host = await self._reach(host, port)
                 if self._tls is not None:
                     stream = await open_tls(stream, self._tls, host)
                 if websocket:
@@ -427,6 +429,14 @@ class RemotingClient:
         except OSError as error:
             raise ConnectFailed(f"cannot connect to {addr}: {_why(error)}") from error
         return Channel(addr, stream, self._on_request, self._credentials)
+
+    async def _reach(self, host: str, port: int) -> tuple[Stream, str]:
+        """A stream to the host itself, else through its detour; and which of the two it is."""
+        if host in self.detours:
+            for each in (host, self.detours[host]):
+                with anyio.move_on_after(CONNECT_S / 4), suppress(OSError):
+                    return await self._network.connect(each, port), each
+        return await self._network.connect(host, port), host
 
     def _target(self, addr: str) -> tuple[str, int, bool]:
         """Host, port, and whether WebSocket is spoken there. Raises `ConnectFailed` for what is no address."""

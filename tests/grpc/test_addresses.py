@@ -1,0 +1,156 @@
+"""Where clients are sent, and what they may ask at the address that their user gave them. All in memory."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from random import Random
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from broker.config import Peer
+from namesrv.config import ConfigError, parse, to_properties
+from namesrv.server import serve_namesrv
+from tests.broker.cluster import PEER_PORT, node_ip, open_cluster
+from tests.broker.support import START_MS, HostNet, LoopClock, World, open_user
+from tests.grpc.clients import consumer_of
+from trimq.client.client import open_client
+from trimq.grpc import rocketmq_pb2 as pb
+from trimq.grpc.status import Code
+
+pytestmark = pytest.mark.trio
+NAMESRV = SimpleNamespace(address="10.0.0.9:9876")
+NODES = [node_ip(number) for number in range(3)]
+
+
+@asynccontextmanager
+async def served(settings="", groups=1, **changes):
+    world = World()
+    async with trio.open_nursery() as nursery:
+        await nursery.start(serve_namesrv, parse(settings)[0], world.at("10.0.0.9"))
+        async with open_cluster(groups, world=world, namesrv=(NAMESRV.address,), **changes) as cluster:
+            await trio.sleep(20)  # preferred leaders lead, and all are registered
+            yield cluster
+        nursery.cancel_scope.cancel()
+
+
+def rules(told, network):
+    return ";".join(f"{node}:10911={told.format(number)}:10911@{network}" for number, node in enumerate(NODES, 1))
+
+
+async def hosts(cluster, server=NAMESRV, **about):
+    async with consumer_of(cluster.world, server, "me@1") as client:
+        client.about |= about
+        [route] = await client.ask("QueryRoute", pb.QueryRouteRequest(topic={"name": "t"}))
+        return [each.host for each in route.message_queues[0].broker.endpoints.addresses]
+
+
+@pytest.fixture
+def names(monkeypatch):
+    """Host names of the network in memory: `known` is looked up for each connection, `dialled` is (from, to)."""
+    found = SimpleNamespace(known={}, dialled=set())
+    connect = HostNet.connect
+
+    async def by_name(self, host, port):
+        found.dialled.add((self._ip, host))
+        return await connect(self, found.known.get(host, host), port)
+
+    monkeypatch.setattr(HostNet, "connect", by_name)
+    return found
+
+
+async def test_each_language_gets_as_many_replicas_as_it_can_use(autojump_clock):
+    async with served() as cluster:
+        assert await hosts(cluster) == NODES
+        assert await hosts(cluster, x_mq_language="RUST") == NODES[:1]
+        assert await hosts(cluster, x_mq_language="HTTP", x_mq_client_version="2.0.0") == NODES[:1]
+        assert await hosts(cluster, x_mq_language="HTTP", x_mq_client_version="1.0.8") == ["ipv4:10.0.0.1", *NODES[1:]]
+
+
+@pytest.mark.parametrize(
+    ("said", "told"),
+    [
+        (rules("192.0.2.{}", "10.0.9.0/24"), ["192.0.2.1", "192.0.2.2", "192.0.2.3"]),
+        (rules("192.0.2.{}", "10.0.0.0/24"), NODES),
+        (rules("10.0.0.{}", "10.0.0.0/8") + ";" + rules("192.0.2.{}", "0.0.0.0/0"), NODES),
+        (rules("mq{}.example", "10.0.9.1"), ["mq1.example"]),
+    ],
+    ids=["its network", "another one", "the smallest one counts", "names come alone"],
+)
+async def test_a_client_is_told_the_addresses_of_its_network(autojump_clock, said, told):
+    async with served(f"addressesByNetwork={said}") as cluster:
+        assert await hosts(cluster) == told
+        assert await hosts(cluster, cluster.nodes[1].replica()) == told
+
+
+async def test_rules_are_read_as_they_are_shown_and_bad_ones_refused():
+    config, _ = parse("addressesByNetwork=[fd00::1]:10911=mq:1@::/0; a:1=b:2@10.0.0.0/8")
+    assert len(config.addresses_by_network) == 2
+    assert parse(to_properties(config))[0] == config
+    for bad in ("a:1=b:2", "a=b@10.0.0.0/8", "a:1=b:70000@10.0.0.0/8", "a:1=b:2@office"):
+        with pytest.raises(ConfigError, match="addressesByNetwork"):
+            parse(f"addressesByNetwork={bad}")
+
+
+async def test_our_client_keeps_to_the_addresses_of_its_network_when_the_leader_changes(autojump_clock, names):
+    names.known = {f"mq{number}": node for number, node in enumerate(NODES, 1)}
+    async with (
+        served(f"addressesByNetwork={rules('mq{}', '10.0.9.0/24')}") as cluster,
+        open_client(NAMESRV.address, cluster.world.at("10.0.9.1"), LoopClock(), Random(1), client_id="me") as mq,
+    ):
+        await mq.send("t", b"before")
+        await cluster.nodes[0].kill()
+        await mq.send("t", b"after")
+        await cluster.nodes[0].start()
+        for _ in range(20):  # it leads again, as answers say
+            await trio.sleep(1)
+            await mq.send("t", b"later")
+    assert {to for who, to in names.dialled if who == "10.0.9.1"} <= {"10.0.0.9", *names.known}
+
+
+async def test_a_replica_comes_back_under_its_name_at_another_address(autojump_clock, names):
+    names.known = {f"mq{number}": node for number, node in enumerate(NODES)}
+    async with served(peers=tuple(Peer(f"n{number}", f"mq{number}", PEER_PORT) for number in range(3))) as cluster:
+        leader, moving, other = cluster.nodes
+        await moving.kill()
+        names.known["mq1"] = moving.ip = "10.0.0.77"
+        await moving.start()
+        await other.kill()  # no majority without the one that moved
+        await trio.sleep(20)
+        async with open_user(cluster.world, "mq1:10911") as user:
+            assert (await user.send("t", b"x")).code == 0
+        assert leader.replica().state.topics.get(b"t") is not None
+
+
+async def test_a_decision_reaches_its_group_through_the_name_server_and_no_other_group_takes_it(autojump_clock):
+    async with (
+        served(groups=2) as cluster,
+        consumer_of(cluster.world, cluster.nodes[0].replica(0), "me@1") as at_a,
+        consumer_of(cluster.world, cluster.nodes[1].replica(1), "me@1") as at_b,
+        consumer_of(cluster.world, NAMESRV, "me@1") as given,
+    ):
+
+        async def send(client, **said):
+            message = pb.Message(topic={"name": "t"}, body=b"x", system_properties=said)
+            [answer] = await client.ask("SendMessage", pb.SendMessageRequest(messages=[message]))
+            return answer.entries[0]
+
+        await send(at_a, message_id="A", message_type=pb.TRANSACTION)
+        half = await send(at_b, message_id="B", message_type=pb.TRANSACTION)
+        timed = await send(at_b, message_id="C", delivery_timestamp={"seconds": START_MS // 1000 + 600})
+        end = pb.EndTransactionRequest(topic={"name": "t"}, transaction_id=half.transaction_id, resolution=pb.COMMIT)
+        recall = pb.RecallMessageRequest(topic={"name": "t"}, recall_handle=timed.recall_handle)
+        for name, request in {"EndTransaction": end, "RecallMessage": recall}.items():
+            [refused], [taken] = await at_a.ask(name, request), await given.ask(name, request)
+            assert refused.status.message.startswith("the message lies at broker-b")
+            assert taken.status.code == Code.OK
+        assert taken.message_id == "C"
+        _, [got] = await at_b.receive()
+        assert got.system_properties.message_id == "B"
+        assert cluster.nodes[0].replica(0).state.transactions.open
+        end.transaction_id = "0-0@nobody"
+        [unknown] = await given.ask("EndTransaction", end)
+        assert unknown.status.message.startswith("nobody does not answer")
+        [goodbye] = await given.ask("NotifyClientTermination", pb.NotifyClientTerminationRequest())
+        assert goodbye.status.code == Code.OK
