@@ -56,9 +56,11 @@ class Killer:
         """kill -9 the node that leads the next group in turn; it comes back by itself."""
         self.healed()
         group = self._cluster.groups[self.kills % len(self._cluster.groups)]
-        leaders = {name: found.leader for name, found in query(self._cluster).items()}
-        leader = leaders[group]
-        assert leader is not None
+        while True:
+            leaders = {name: found.leader for name, found in query(self._cluster).items()}
+            if (leader := leaders[group]) is not None:
+                break
+            self.healed()  # on a busy machine an election may have begun since
         self.led = list(leaders.values()).count(leader)
         self._cluster.kill(leader)
         self.kills += 1

@@ -10,6 +10,8 @@ and an error counts once; it never asks again. Those that speak gRPC also know `
 is left to be asked about), and `simple`, which is `push` with a simple consumer. JSON lines on standard output:
 `{"event": "sent", "count": n}` now and then, `{"event": "error", ...}`, and at the end `{"event": "done", "failed":
 [body, ...]}`; a consumer says `started`, and at the end `{"event": "done", "deliveries": n, "bodies": [...]}`.
+gRPC programs run until they are ended, and their consumers say `{"event": "got", "body": ...}` for each delivery.
+Their producers wait with message n while there is a file `hold-n`.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import queue
 import shutil
 import subprocess
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -29,10 +32,11 @@ from typing import Any
 from tests.interop.chromium import NotToBeHad
 from tests.interop.environments import HOME, python_with
 
-__all__ = ["CLIENTS", "Foreign", "Program"]
+__all__ = ["CLIENTS", "GRPC", "Foreign", "Program"]
 
 HERE = Path(__file__).parent
-GO_VERSION = "v2.1.3-0.20251226070945-2173d070fd1b"
+SENDERS = 8
+"""Of one program, at the same time."""
 NODE_VERSION = "3.12.0"
 NODE_GRPC_VERSION = "1.0.8"
 JAVA_GRPC_VERSION = "5.2.2"
@@ -50,6 +54,10 @@ class Foreign:
     """What is known about how it sends."""
     tls: bool = False
     """Whether it can speak TLS."""
+    push: bool = True
+    """Whether it has a push consumer."""
+    deaf: str = ""
+    """Why its producer hears no checks of transactions after a failover."""
 
 
 class Program:
@@ -62,6 +70,7 @@ class Program:
             "CLIENT_LOG": str(directory / "client.log"),
             **{name: os.environ[name] for name in ("TRIMQ_USER", "TRIMQ_SECRET", "TRIMQ_CA") if name in os.environ},
         }
+        self._directory = directory
         self._complaints = directory / f"{arguments[0]}.err"
         with self._complaints.open("w") as complaints:
             self._process = subprocess.Popen(
@@ -73,17 +82,45 @@ class Program:
                 cwd=directory,
             )
         self._lines: queue.Queue[dict[str, Any] | None] = queue.Queue()
-        self._thread = threading.Thread(target=self._read)
-        self._thread.start()
         self.errors: list[str] = []
         """What reached the application."""
+        self.got: list[str] = []
+        self.sent = 0
+        self._thread = threading.Thread(target=self._read)
+        self._thread.start()
 
     def _read(self) -> None:
         assert self._process.stdout is not None
-        for line in self._process.stdout:
-            if line.startswith("{"):
-                self._lines.put(json.loads(line))
+        for text in self._process.stdout:
+            if not (text.startswith("{") and text.endswith("}\n")):
+                continue
+            line = json.loads(text)
+            if line["event"] == "got":
+                self.got.append(line["body"])
+                continue
+            if line["event"] == "error":
+                self.errors.append(line["error"])
+            elif line["event"] == "sent":
+                self.sent = line["count"]
+            self._lines.put(line)
         self._lines.put(None)
+
+    def allow(self, count: int) -> None:
+        """Hold a gRPC producer back behind so many messages, so that it has some left for the next kill."""
+        before = list(self._directory.glob("hold-*"))
+        for number in range(count, count + SENDERS):
+            (self._directory / f"hold-{number}").touch()
+        for each in before:
+            each.unlink()
+
+    def deliveries(self, wanted: set[str], silent_s: float) -> list[str]:
+        """Of a consumer that tells each one: when it has all of these, or has got nothing for so long."""
+        count, since = 0, time.monotonic()
+        while not wanted.issubset(self.got) and time.monotonic() < since + silent_s:
+            time.sleep(0.5)
+            if len(self.got) > count:
+                count, since = len(self.got), time.monotonic()
+        return list(self.got)
 
     def until(self, event: str, seconds: float, *, count: int = 0) -> dict[str, Any]:
         """The next line of this kind (and with at least this count)."""
@@ -93,9 +130,7 @@ class Program:
                 f"the program ended before {event!r}, status {self._process.wait()}:"
                 f" {self._complaints.read_text()[-1000:]}"
             )
-            if line["event"] == "error":
-                self.errors.append(line["error"])
-            elif line["event"] == event and line.get("count", 0) >= count:
+            if line["event"] == event and line.get("count", 0) >= count:
                 return line
 
     def close(self) -> None:
@@ -108,16 +143,26 @@ class Program:
         self._process.stdout.close()
 
 
-def _go() -> list[str]:
-    driver = HOME / f"go-{GO_VERSION}" / "driver"
+def _go(module: str) -> list[str]:
+    driver = HOME / module / "driver"
     if not shutil.which("go"):
         raise NotToBeHad("there is no Go on this machine")
     done = subprocess.run(
-        ["go", "build", "-mod=readonly", "-o", str(driver), "."], cwd=HERE / "go", capture_output=True, text=True
+        ["go", "build", "-mod=readonly", "-o", str(driver), "."], cwd=HERE / module, capture_output=True, text=True
     )
     if done.returncode:
         raise NotToBeHad(f"go build: {done.stderr.strip()[-300:]}")
     return [str(driver)]
+
+
+def _rust() -> list[str]:
+    if not shutil.which("cargo") or not shutil.which("protoc"):
+        raise NotToBeHad("there is no Cargo with protoc on this machine")
+    build = ["cargo", "build", "--quiet", "--target-dir", str(HOME / "rust")]
+    done = subprocess.run(build, cwd=HERE / "rust", capture_output=True, text=True)
+    if done.returncode:
+        raise NotToBeHad(f"cargo build: {done.stderr.strip()[-300:]}")
+    return [str(HOME / "rust" / "debug" / "driver")]
 
 
 def _node(driver: str) -> list[str]:
@@ -150,7 +195,9 @@ def _java() -> list[str]:
         )
         if done.returncode:
             raise NotToBeHad(f"mvn: {done.stdout.strip()[-300:]}")
-    return ["java", "-cp", f"{jars}/*", str(HERE / "java" / "grpc" / "Grpc.java")]
+    subprocess.run(["javac", "-cp", f"{jars}/*", "-d", jars, HERE / "java" / "grpc" / "Grpc.java"], check=True)
+    frugal = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m"]  # eight of them run at once
+    return ["java", *frugal, "-Duser.home=.", "-cp", f"{jars}:{jars}/*", "Grpc"]
 
 
 def _python(requirement: str, driver: str = "cpp_client.py") -> Callable[[], list[str]]:
@@ -163,12 +210,22 @@ def _python(requirement: str, driver: str = "cpp_client.py") -> Callable[[], lis
     return command
 
 
-CLIENTS = [
-    Foreign("rocketmq-client-go (Go)", "2.1.3-0.20251226070945", _go, tls=True),
-    Foreign("ali-ons (npm)", NODE_VERSION, partial(_node, "driver.js"), "sends no unique id"),
-    Foreign("rocketmq (PyPI, C++)", "0.4.4", _python("rocketmq==0.4.4")),
-    Foreign("rocketmq-python-cvs (PyPI, C++)", "2.1.0.3", _python("rocketmq-python-cvs==2.1.0.3")),
+GRPC = [
     Foreign("rocketmq-python-client (PyPI, gRPC)", "5.1.2", _python("rocketmq-python-client==5.1.2", "grpc_client.py")),
     Foreign("rocketmq-client-java (Java, gRPC)", JAVA_GRPC_VERSION, _java),
     Foreign("rocketmq-client-nodejs (npm, gRPC)", NODE_GRPC_VERSION, partial(_node, "grpc.js")),
+    Foreign(
+        "rocketmq-clients/golang (Go, gRPC)",
+        "5.1.4",
+        partial(_go, "go/grpc"),
+        deaf="it opens a lost stream again after up to 5 minutes",
+    ),
+    Foreign("rocketmq (Rust, gRPC)", "5.0.0", _rust, push=False, deaf="it never opens a lost stream again"),
+]
+CLIENTS = [
+    Foreign("rocketmq-client-go (Go)", "2.1.3-0.20251226070945", partial(_go, "go"), tls=True),
+    Foreign("ali-ons (npm)", NODE_VERSION, partial(_node, "driver.js"), "sends no unique id"),
+    Foreign("rocketmq (PyPI, C++)", "0.4.4", _python("rocketmq==0.4.4")),
+    Foreign("rocketmq-python-cvs (PyPI, C++)", "2.1.0.3", _python("rocketmq-python-cvs==2.1.0.3")),
+    *(each for each in GRPC if each.push),
 ]

@@ -1,10 +1,6 @@
 """A program for RocketMQ 5's own Python client (PyPI `rocketmq-python-client`), which speaks gRPC, in its venv.
 
-    grpc_client.py send NAMESRV TOPIC COUNT [KIND]          each message once, eight at a time; what failed is told
-    grpc_client.py push NAMESRV TOPIC GROUP COUNT SECONDS   push consumer until COUNT distinct bodies or SECONDS
-    grpc_client.py simple NAMESRV TOPIC GROUP COUNT SECONDS the same with a simple consumer
-
-JSON lines as `tests/interop/foreign.py` asks for them. It must not import anything of trimq.
+Arguments and JSON lines as `tests/interop/foreign.py` asks for them. It must not import anything of trimq.
 """
 
 import itertools
@@ -14,6 +10,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 from rocketmq import (  # type: ignore[import-not-found]  # its own venv has it
     ClientConfiguration,
@@ -30,13 +27,13 @@ from rocketmq import (  # type: ignore[import-not-found]  # its own venv has it
 )
 
 SENDERS = 8
-CHECKED_S = 30
-"""Transactions that were left open are asked about by then."""
+SAYING = threading.Lock()
 
 
 def say(**fields: object) -> None:
-    sys.stdout.write(json.dumps(fields) + "\n")
-    sys.stdout.flush()
+    with SAYING:
+        sys.stdout.write(json.dumps(fields) + "\n")
+        sys.stdout.flush()
 
 
 def configuration(namesrv: str) -> ClientConfiguration:
@@ -92,6 +89,8 @@ def send(namesrv: str, topic: str, count: int, kind: str = "normal") -> None:
 
     def some(first: int) -> None:
         for number in range(first, count, SENDERS):
+            while Path(f"hold-{number}").exists():
+                time.sleep(0.1)
             one(number)
             if (done := next(sent)) % 100 == 0:
                 say(event="sent", count=done)
@@ -99,59 +98,44 @@ def send(namesrv: str, topic: str, count: int, kind: str = "normal") -> None:
     with ThreadPoolExecutor(SENDERS) as threads:
         list(threads.map(some, range(SENDERS)))
     say(event="done", failed=failed)
-    if kind == "transaction":
-        time.sleep(CHECKED_S)
-    producer.shutdown()
+    threading.Event().wait()
 
 
-def simple(namesrv: str, topic: str, group: str, count: int, seconds: float) -> None:
+def simple(namesrv: str, topic: str, group: str) -> None:
     consumer = SimpleConsumer(configuration(namesrv), group, {topic: FilterExpression("TagA || TagB")}, 1)
     consumer.startup()
     say(event="started")
-    seen: dict[str, int] = {}
-    end = time.monotonic() + seconds
-    while len(seen) < count and time.monotonic() < end:
-        try:
-            for message in consumer.receive(32, 30):
-                body = message.body.decode()
-                seen[body] = seen.get(body, 0) + 1
-                consumer.ack(message)
-        except Exception as error:
-            say(event="error", error=str(error))
-            time.sleep(0.1)
-    say(event="done", deliveries=sum(seen.values()), bodies=sorted(seen))
-    os._exit(0)
+
+    def read() -> None:
+        while True:
+            try:
+                for message in consumer.receive(32, 30):
+                    say(event="got", body=message.body.decode())
+                    consumer.ack(message)
+            except Exception as error:
+                say(event="error", error=str(error))
+                time.sleep(0.1)
+
+    for _ in range(SENDERS):
+        threading.Thread(target=read).start()
+    threading.Event().wait()
 
 
 class Reader(MessageListener):
-    def __init__(self, count: int) -> None:
-        self.count = count
-        self.seen: dict[str, int] = {}
-        self.lock, self.done = threading.Lock(), threading.Event()
-
     def consume(self, message: Message) -> ConsumeResult:
-        body = message.body.decode()
-        with self.lock:
-            self.seen[body] = self.seen.get(body, 0) + 1
-            if len(self.seen) >= self.count:
-                self.done.set()
+        say(event="got", body=message.body.decode())
         return ConsumeResult.SUCCESS
 
 
-def push(namesrv: str, topic: str, group: str, count: int, seconds: float) -> None:
-    reader = Reader(count)
-    consumer = PushConsumer(configuration(namesrv), group, reader, {topic: FilterExpression("TagA || TagB")})
+def push(namesrv: str, topic: str, group: str) -> None:
+    consumer = PushConsumer(configuration(namesrv), group, Reader(), {topic: FilterExpression("TagA || TagB")})
     consumer.startup()
     say(event="started")
-    reader.done.wait(seconds)
-    time.sleep(0.5)
-    say(event="done", deliveries=sum(reader.seen.values()), bodies=sorted(reader.seen))
-    os._exit(0)  # its shutdown waits for polls that are open
+    threading.Event().wait()
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "send":
         send(sys.argv[2], sys.argv[3], int(sys.argv[4]), *sys.argv[5:])
     else:
-        consume = push if sys.argv[1] == "push" else simple
-        consume(sys.argv[2], sys.argv[3], sys.argv[4], int(sys.argv[5]), float(sys.argv[6]))
+        (push if sys.argv[1] == "push" else simple)(*sys.argv[2:5])

@@ -14,16 +14,17 @@ import pytest
 
 from tests.interop.bench import Killer, cluster_for_clients, create_topic, stored
 from tests.interop.chromium import NotToBeHad
-from tests.interop.foreign import CLIENTS, Foreign, Program
+from tests.interop.foreign import CLIENTS, GRPC, Foreign, Program
 from tests.interop.table import FAILED, NOT_TO_BE_HAD, PASSED, Row, record
 from trimq.testing.local_cluster import LocalCluster
 
 MESSAGES = 10_000
 KILLS = 3
+REMOTING = [each for each in CLIENTS if each not in GRPC]
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1380)]
 
 
-@pytest.mark.parametrize("client", CLIENTS, ids=[f"{each.name.split()[0]}-{each.version}" for each in CLIENTS])
+@pytest.mark.parametrize("client", REMOTING, ids=[f"{each.name.split()[0]}-{each.version}" for each in REMOTING])
 def test_ten_thousand_messages_and_three_leader_kills(client: Foreign, tmp_path: Path) -> None:
     try:
         command = client.command()
@@ -53,7 +54,11 @@ def send_and_push(client: Foreign, command: list[str], cluster: LocalCluster, ho
         failed = set(producer.until("done", 200)["failed"])
         killer.healed()
         there = stored(namesrv, topic)
-        read = consumer.until("done", 620)
+        if client in GRPC:
+            got = consumer.deliveries(there.bodies, 120)
+            read = {"deliveries": len(got), "bodies": set(got)}
+        else:
+            read = consumer.until("done", 620)
     finally:
         for program in programs:
             program.close()

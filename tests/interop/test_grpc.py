@@ -1,125 +1,142 @@
-"""RocketMQ 5's gRPC clients: FIFO, delayed and transaction messages, and simple consumers, while leaders are killed.
+"""RocketMQ 5's gRPC clients: each kind of message, and both kinds of consumers, while leaders are killed.
 
-For each kind of message one program sends 3,000, a simple consumer of the same client reads them, and three leaders are
-killed meanwhile. Plain messages and push consumers are in `test_foreign.py`.
+Four producers send 10,000 messages between them, at the same time: normal, FIFO, delayed, and in transactions. A simple
+or a push consumer of the same client reads each topic, and three leaders are killed meanwhile.
 """
 
 from __future__ import annotations
 
+import re
+import time
 from collections import Counter, defaultdict
+from collections.abc import Iterable
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
-from tests.interop.bench import Killer, Stored, cluster_for_clients, create_topic, stored
+from tests.interop.bench import Killer, bodies, cluster_for_clients, create_topic, stored
 from tests.interop.chromium import NotToBeHad
-from tests.interop.foreign import CLIENTS, Foreign, Program
+from tests.interop.foreign import GRPC, Foreign, Program
 from tests.interop.table import FAILED, PASSED, Row, record
-from trimq.testing.local_cluster import LocalCluster
+from trimq.cli import main
 
-MESSAGES = 3_000
+MESSAGES = 2_500
+"""Of each kind."""
 KILLS = 3
 GROUPS = 16
 """Message groups of the FIFO messages."""
-READ_S = 240
-GRPC = [each for each in CLIENTS if "gRPC" in each.name]
+KINDS = {"normal": "normal", "fifo": "FIFO", "delay": "delayed", "transaction": "transactions with check"}
+SILENT_S = 120
+"""A consumer that gets nothing for so long has missed the rest: what a killed node gave out is back in a minute."""
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
 
 
+class Flow:
+    """One kind of message, in a topic of that name: its producer and its consumer."""
+
+    def __init__(self, client: Foreign, command: list[str], namesrv: str, home: Path, stack: ExitStack) -> None:
+        self.kind = home.name
+        self._client, self._command, self._namesrv, self._home, self._stack = client, command, namesrv, home, stack
+        self._rolled_back = set(bodies(MESSAGES)[2::4] if self.kind == "transaction" else ())
+        self._notes: list[str] = []
+        self.kills = 0
+        """While the producer was sending."""
+        home.mkdir()
+        create_topic(namesrv, self.kind)
+        self._how = "push" if client.push and self.kind in ("normal", "fifo") else "simple"
+        self._consumer = self._start(self._how, f"{self.kind}-readers")
+        self._consumer.until("started", 120)
+
+    def _start(self, what: str, *rest: object) -> Program:
+        program = Program(self._command, self._home, what, self._namesrv, self.kind, *rest)
+        return self._stack.enter_context(closing(program))
+
+    def send(self) -> None:
+        self.producer = self._start("send", MESSAGES, self.kind)
+        self.producer.allow(100)
+        self.producer.until("sent", 120)
+
+    def wait_sent(self) -> None:
+        self._failed = set(self.producer.until("done", 200)["failed"])
+        if self.kind == "transaction" and self._client.deaf:
+            self._start("send", 0, self.kind)
+            self._notes.append(f"{self._client.deaf}, so a second producer answered the last checks")
+
+    def judge(self) -> list[Row]:
+        """When the consumer has everything, or gets nothing more."""
+        sent = set(bodies(MESSAGES)) - self._failed - self._rolled_back
+        got = self._consumer.deliveries(sent, SILENT_S)
+        there = stored(self._namesrv, self.kind)
+        if there.twice_elsewhere:
+            self._notes.append(f"{there.twice_elsewhere} sent again by the client to another broker")
+        if self._rolled_back:
+            self._notes.append(f"{len(self._rolled_back - self._failed):,} more were rolled back")
+        order = [body for queue in there.order.values() for body in queue]
+        again = f"{len(got) - len(set(got))} delivered again"
+        return [
+            self._row("send", self.producer, sent, order, self._notes, there.twice_in_one_group),
+            self._row(f"{self._how} consumer,", self._consumer, sent, got, [again]),
+        ]
+
+    def _row(
+        self, what: str, program: Program, sent: set[str], found: list[str], notes: list[str], twice: int | None = None
+    ) -> Row:
+        lost = len(sent - set(found))
+        wrong = ["a message that was rolled back is there"] if self._rolled_back & set(found) else []
+        if self.kind == "fifo" and not _in_order(body for body in dict.fromkeys(found) if body in sent):
+            wrong.append("out of order")
+        errors = Counter(re.sub(r"\d[\d.:]+", "N", text)[:60] for text in program.errors)
+        row = Row(
+            client=self._client.name,
+            version=self._client.version,
+            feature=f"{what} {KINDS[self.kind]}, leader kills",
+            result=FAILED if lost or twice or wrong else PASSED,
+            messages=len(sent),
+            kills=self.kills,
+            lost=lost,
+            twice=twice,
+            errors=errors.total(),
+            note="; ".join([*wrong, *(f"{count} x {text}" for text, count in errors.most_common(1)), *notes]),
+        )
+        return record(row)
+
+
+def _in_order(found: Iterable[str]) -> bool:
+    """Within each message group."""
+    groups: dict[int, list[int]] = defaultdict(list)
+    for body in found:
+        number = int(body.removeprefix("body-"))
+        groups[number % GROUPS].append(number)
+    return all(numbers == sorted(numbers) for numbers in groups.values())
+
+
 @pytest.mark.parametrize("client", GRPC, ids=[each.name.split()[0] for each in GRPC])
-def test_each_kind_of_message_and_simple_consumers_through_leader_kills(client: Foreign, tmp_path: Path) -> None:
+def test_each_kind_of_message_and_of_consumer_through_leader_kills(client: Foreign, tmp_path: Path) -> None:
     try:
         command = client.command()
     except NotToBeHad as error:
         pytest.skip(str(error))
-    with cluster_for_clients(
-        tmp_path / "cluster", transactionTimeOut="1000", transactionCheckInterval="2000"
-    ) as cluster:
-        problems = [
-            problem
-            for kind in ("fifo", "delay", "transaction")
-            for problem in _send_and_receive(client, command, cluster, tmp_path, kind)
-        ]
-    assert not problems
-
-
-def _send_and_receive(client: Foreign, command: list[str], cluster: LocalCluster, home: Path, kind: str) -> list[str]:
-    """One kind; writes its two rows. Returns what did not hold."""
-    namesrv, topic = cluster.namesrv_address, kind
-    create_topic(namesrv, topic)
-    rolled_back = {f"body-{n}" for n in range(MESSAGES) if n % 4 == 2} if kind == "transaction" else set()
-    killer = Killer(cluster)
-    consumer = Program(command, home, "simple", namesrv, topic, "readers", MESSAGES - len(rolled_back), READ_S)
-    programs = [consumer]
-    try:
-        consumer.until("started", 60)
-        producer = Program(command, home, "send", namesrv, topic, MESSAGES, kind)
-        programs.append(producer)
+    impatient = {"transactionTimeOut": "1000", "transactionCheckInterval": "2000"}
+    with cluster_for_clients(tmp_path / "cluster", groups=3, **impatient) as cluster, ExitStack() as stack:
+        namesrv, killer = cluster.namesrv_address, Killer(cluster)
+        stack.callback(killer.returned)
+        made = CliRunner().invoke(main, f"admin updateSubGroup -n {namesrv} -g fifo-readers -o true")
+        assert made.exit_code == 0, made.output
+        flows = [Flow(client, command, namesrv, tmp_path / kind, stack) for kind in KINDS]
+        for flow in flows:
+            flow.send()
         for number in range(KILLS):
-            producer.until("sent", 120, count=MESSAGES * (number + 1) // (KILLS + 1))
+            for flow in flows:
+                flow.producer.allow(MESSAGES * (number + 1) // KILLS)
+            while max(flow.producer.sent for flow in flows) < MESSAGES * number // KILLS + 200:
+                time.sleep(0.02)
             killer.kill()
-        failed = set(producer.until("done", 200)["failed"])
-        killer.healed()
-        read = consumer.until("done", READ_S + 30)
-        there = stored(namesrv, topic)
-    finally:
-        for program in programs:
-            program.close()
-        killer.returned()
-    sent = {f"body-{n}" for n in range(MESSAGES)} - failed - rolled_back
-    lost, unseen = len(sent - there.bodies), len(there.bodies - set(read["bodies"]))
-    problems = [
-        f"{kind}: {text}"
-        for text, wrong in (
-            (f"{lost} lost", lost),
-            (f"{unseen} never received", unseen),
-            (f"{there.twice_in_one_group} twice in one group", there.twice_in_one_group),
-            ("a message that was rolled back is there", there.bodies & rolled_back),
-            ("out of order", _disorder(there) if kind == "fifo" else 0),
-        )
-        if wrong
-    ]
-    notes = [f"{count} x {text[:60]}" for text, count in Counter(producer.errors).most_common(2)]
-    if there.twice_elsewhere:
-        notes.append(f"{there.twice_elsewhere} sent again by the client to another broker")
-    named = {"fifo": "FIFO", "delay": "delayed", "transaction": "transactions with check"}[kind]
-    record(
-        Row(
-            client=client.name,
-            version=client.version,
-            feature=f"send {named}, leader kills",
-            result=FAILED if problems else PASSED,
-            messages=len(sent),
-            kills=killer.kills,
-            lost=lost,
-            twice=there.twice_in_one_group,
-            errors=len(failed),
-            note="; ".join(notes),
-        )
-    )
-    record(
-        Row(
-            client=client.name,
-            version=client.version,
-            feature=f"simple consumer, {named}, leader kills",
-            result=FAILED if unseen else PASSED,
-            messages=len(read["bodies"]),
-            kills=killer.kills,
-            lost=unseen,
-            errors=len(consumer.errors),
-            note=f"{read['deliveries'] - len(read['bodies'])} delivered again",
-        )
-    )
-    return problems
-
-
-def _disorder(there: Stored) -> int:
-    """Message groups that do not stand in order in each queue. (A resend to another broker is out of place there.)"""
-    wrong = 0
-    for bodies in there.order.values():
-        groups: dict[int, list[int]] = defaultdict(list)
-        for body in bodies:
-            number = int(body.removeprefix("body-"))
-            groups[number % GROUPS].append(number)
-        wrong += sum(numbers != sorted(numbers) for numbers in groups.values())
-    return wrong
+            for flow in flows:
+                flow.kills += flow.producer.sent < MESSAGES
+            killer.healed()
+        for flow in flows:
+            flow.wait_sent()
+        rows = [row for flow in flows for row in flow.judge()]
+    assert not [row for row in rows if row.result != PASSED]

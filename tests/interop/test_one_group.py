@@ -7,13 +7,15 @@ have its share.
 from __future__ import annotations
 
 import threading
+import time
+from collections import Counter, defaultdict
 from pathlib import Path
 
 import pytest
 import trio
 
 import trimq
-from tests.interop.bench import Killer, cluster_for_clients, create_topic, send, stored
+from tests.interop.bench import Killer, cluster_for_clients, create_topic, stored
 from tests.interop.chromium import NotToBeHad
 from tests.interop.foreign import CLIENTS, Program
 from tests.interop.table import FAILED, PASSED, Row, record
@@ -21,9 +23,12 @@ from trimq.remoting.websocket import PORT_OFFSET
 
 MESSAGES = 10_000
 KILLS = 3
+SENDERS = 32
 GROUP = "readers"
 SETTLE_S = 15
 """Members hear of each other, gRPC's when they ask next."""
+LATE_S = 65
+"""Deliveries are counted for so much longer: what lost its acknowledgement comes again after a minute."""
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 
 
@@ -60,6 +65,16 @@ class Ours:
         self._thread.join()
 
 
+async def _send(namesrv: str, topic: str, numbers: range) -> None:
+    async def some(first: int) -> None:
+        for number in numbers[first::SENDERS]:
+            await mq.send(topic, f"body-{number}", tag="TagA" if number % 3 else "TagB")
+
+    async with trimq.connect(namesrv) as mq, trio.open_nursery() as nursery:
+        for first in range(SENDERS):
+            nursery.start_soon(some, first)
+
+
 def test_four_kinds_of_clients_share_one_group(tmp_path: Path) -> None:
     kinds = {each.name: each for each in CLIENTS}
     try:
@@ -79,7 +94,7 @@ def test_four_kinds_of_clients_share_one_group(tmp_path: Path) -> None:
         try:
             for kind, command in foreign.items():
                 (tmp_path / kind).mkdir()
-                programs[kind] = Program(command, tmp_path / kind, "push", namesrv, topic, GROUP, MESSAGES, 150)
+                programs[kind] = Program(command, tmp_path / kind, "push", namesrv, topic, GROUP, MESSAGES, 900)
                 programs[kind].until("started", 60)
             ours["WebSocket"] = Ours(f"ws://{host}:{int(port) + PORT_OFFSET}", topic)
             ours["ours"] = Ours(namesrv, topic)
@@ -87,25 +102,30 @@ def test_four_kinds_of_clients_share_one_group(tmp_path: Path) -> None:
                 assert each.started.wait(60)
             threading.Event().wait(SETTLE_S)
             for part in range(KILLS + 1):
-                send(
-                    namesrv,
-                    topic,
-                    [f"body-{n}" for n in range(MESSAGES) if n % (KILLS + 1) == part],
-                    tags=("TagA", "TagB"),
-                )
+                trio.run(_send, namesrv, topic, range(part, MESSAGES, KILLS + 1))
                 if part < KILLS:
                     killer.kill()
             killer.healed()
             there = stored(namesrv, topic).bodies
-            seen = {kind: program.until("done", 200) for kind, program in programs.items()}
+            got = {kind: each.got for kind, each in programs.items()} | {kind: each.seen for kind, each in ours.items()}
+            end = time.monotonic() + 200
+            while there.difference(*got.values()) and time.monotonic() < end:
+                time.sleep(1)
+            time.sleep(LATE_S)
+            seen = {kind: list(bodies) for kind, bodies in got.items()}  # before any member is ended
         finally:
             for program in programs.values():
                 program.close()
             for each in ours.values():
                 each.close()
             killer.returned()
-    shares = {kind: (done["deliveries"], set(done["bodies"])) for kind, done in seen.items()}
-    shares |= {kind: (len(each.seen), set(each.seen)) for kind, each in ours.items()}
+    shares = {kind: (len(bodies), set(bodies)) for kind, bodies in seen.items()}
+    readers = defaultdict(list)
+    for kind, bodies in seen.items():
+        for body in bodies:
+            readers[body].append(kind)
+    again = Counter(" and ".join(kinds) for kinds in readers.values() if len(kinds) > 1)
+    to_whom = "".join(f", {count} to {kinds}" for kinds, count in again.most_common())
     read: set[str] = set().union(*(bodies for _, bodies in shares.values()))
     deliveries = sum(count for count, _ in shares.values())
     unseen = len(there - read)
@@ -120,7 +140,7 @@ def test_four_kinds_of_clients_share_one_group(tmp_path: Path) -> None:
             kills=killer.kills,
             lost=unseen,
             errors=0,
-            note=f"{said}; {deliveries - len(read)} delivered again",
+            note=f"{said}; {deliveries - len(read)} delivered again{to_whom}",
         )
     )
     assert len(there) == MESSAGES

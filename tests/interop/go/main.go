@@ -123,6 +123,7 @@ func push(namesrv, topic, group string, count int, seconds int) {
 		defer lock.Unlock()
 		for _, message := range messages {
 			seen[string(message.Body)]++
+			say(map[string]any{"event": "got", "body": string(message.Body)})
 		}
 		if len(seen) >= count {
 			once.Do(func() { close(enough) })

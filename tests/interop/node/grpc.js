@@ -1,16 +1,10 @@
 'use strict';
-// A program for RocketMQ 5's own Node.js client, which speaks gRPC, as tests/interop/foreign.py asks for it:
-//
-//     grpc.js send NAMESRV TOPIC COUNT [KIND]           each message once, eight at a time; what failed is told
-//     grpc.js push NAMESRV TOPIC GROUP COUNT SECONDS    push consumer until COUNT distinct bodies or SECONDS
-//     grpc.js simple NAMESRV TOPIC GROUP COUNT SECONDS  the same with a simple consumer
-//
-// JSON lines on standard output, the last one a summary.
+// A program for RocketMQ 5's own Node.js client, which speaks gRPC, as tests/interop/foreign.py asks for it.
 
+const { existsSync } = require('node:fs');
 const { ConsumeResult, Producer, PushConsumer, SimpleConsumer } = require('rocketmq-client-nodejs');
 
 const SENDERS = 8;
-const CHECKED_MS = 30000; // transactions that were left open are asked about by then
 const [COMMIT, ROLLBACK] = [1, 2];
 const say = (fields) => new Promise((resolve) => process.stdout.write(JSON.stringify(fields) + '\n', resolve));
 const account = process.env.TRIMQ_USER && {
@@ -49,68 +43,48 @@ async function send(endpoints, topic, count, kind = 'normal') {
   }
   async function sender(first) {
     for (let number = first; number < count; number += SENDERS) {
+      while (existsSync(`hold-${number}`)) await new Promise((resolve) => setTimeout(resolve, 100));
       await one(number);
       if (++done % 100 === 0) say({ event: 'sent', count: done });
     }
   }
   await Promise.all(Array.from({ length: SENDERS }, (_, first) => sender(first)));
   await say({ event: 'done', failed });
-  if (kind === 'transaction') await new Promise((resolve) => setTimeout(resolve, CHECKED_MS));
-  process.exit(0);
 }
 
-async function simple(endpoints, topic, consumerGroup, count, seconds) {
+async function simple(endpoints, topic, consumerGroup) {
   const subscriptions = new Map([[topic, 'TagA || TagB']]);
   const consumer = new SimpleConsumer({ endpoints, consumerGroup, subscriptions, awaitDuration: 1000, ...account });
   await consumer.startup();
   say({ event: 'started' });
-  const seen = new Map();
-  const end = Date.now() + seconds * 1000;
-  while (seen.size < count && Date.now() < end) {
-    try {
-      for (const message of await consumer.receive(32, 30000)) {
-        const body = message.body.toString();
-        seen.set(body, (seen.get(body) ?? 0) + 1);
-        await consumer.ack(message);
+  async function read() {
+    for (;;) {
+      try {
+        for (const message of await consumer.receive(32, 30000)) {
+          say({ event: 'got', body: message.body.toString() });
+          await consumer.ack(message);
+        }
+      } catch (error) {
+        say({ event: 'error', error: error.message });
+        await new Promise((resolve) => setTimeout(resolve, 100));
       }
-    } catch (error) {
-      say({ event: 'error', error: error.message });
-      await new Promise((resolve) => setTimeout(resolve, 100));
     }
   }
-  const deliveries = [...seen.values()].reduce((sum, times) => sum + times, 0);
-  await say({ event: 'done', deliveries, bodies: [...seen.keys()] });
-  process.exit(0);
+  await Promise.all(Array.from({ length: SENDERS }, read));
 }
 
-async function push(endpoints, topic, consumerGroup, count, seconds) {
-  const seen = new Map();
-  let enough;
-  const finished = new Promise((resolve) => { enough = resolve; });
-  const consumer = new PushConsumer({
-    endpoints,
-    consumerGroup,
-    subscriptions: new Map([[topic, 'TagA || TagB']]),
-    messageListener: {
-      async consume(message) {
-        const body = message.body.toString();
-        seen.set(body, (seen.get(body) ?? 0) + 1);
-        if (seen.size >= count) enough();
-        return ConsumeResult.SUCCESS;
-      },
+async function push(endpoints, topic, consumerGroup) {
+  const subscriptions = new Map([[topic, 'TagA || TagB']]);
+  const messageListener = {
+    async consume(message) {
+      say({ event: 'got', body: message.body.toString() });
+      return ConsumeResult.SUCCESS;
     },
-    ...account,
-  });
-  await consumer.startup();
+  };
+  await new PushConsumer({ endpoints, consumerGroup, subscriptions, messageListener, ...account }).startup();
   say({ event: 'started' });
-  setTimeout(enough, seconds * 1000);
-  await finished;
-  await new Promise((resolve) => setTimeout(resolve, 500));
-  const deliveries = [...seen.values()].reduce((sum, times) => sum + times, 0);
-  await say({ event: 'done', deliveries, bodies: [...seen.keys()] });
-  process.exit(0);
 }
 
 const [what, ...rest] = process.argv.slice(2);
 if (what === 'send') send(rest[0], rest[1], Number(rest[2]), rest[3]);
-else (what === 'push' ? push : simple)(rest[0], rest[1], rest[2], Number(rest[3]), Number(rest[4]));
+else (what === 'push' ? push : simple)(...rest);

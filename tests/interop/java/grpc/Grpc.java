@@ -1,9 +1,7 @@
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.util.Map;
-import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ConcurrentLinkedQueue;
-import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.Executors;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicInteger;
@@ -17,10 +15,7 @@ import org.apache.rocketmq.client.apis.message.MessageView;
 import org.apache.rocketmq.client.apis.producer.Producer;
 import org.apache.rocketmq.client.apis.producer.TransactionResolution;
 
-/**
- * RocketMQ 5's Java client as tests/interop/foreign.py asks for it: `send NAMESRV TOPIC COUNT [KIND]`, eight at a time,
- * `push NAMESRV TOPIC GROUP COUNT SECONDS`, and `simple` likewise. JSON lines on standard output, the last one a summary.
- */
+/** RocketMQ 5's Java client as tests/interop/foreign.py asks for it. */
 public class Grpc {
   static final ClientServiceProvider CLIENTS = ClientServiceProvider.loadService();
 
@@ -45,7 +40,6 @@ public class Grpc {
   }
 
   static final int SENDERS = 8;
-  static final int CHECKED_S = 30;  // transactions that were left open are asked about by then
 
   /** Of four transactions two are committed, one is rolled back, and one is left to be asked about. */
   static TransactionResolution decided(MessageView message) {
@@ -88,6 +82,7 @@ public class Grpc {
       threads.submit(() -> {
         for (int number = from; number < count; number += SENDERS) {
           try {
+            while (new java.io.File("hold-" + number).exists()) Thread.sleep(100);
             one(producer, message(topic, number, kind), number, kind);
           } catch (Throwable error) {
             failed.add("body-" + number);
@@ -101,62 +96,49 @@ public class Grpc {
     threads.shutdown();
     threads.awaitTermination(20, TimeUnit.MINUTES);
     say("{\"event\": \"done\", \"failed\": " + list(failed) + "}");
-    if (kind.equals("transaction")) Thread.sleep(CHECKED_S * 1000);
   }
 
-  static void simple(String endpoints, String topic, String group, int count, int seconds) throws Exception {
+  static ConsumeResult got(MessageView message) {
+    say("{\"event\": \"got\", \"body\": \"" + StandardCharsets.UTF_8.decode(message.getBody()) + "\"}");
+    return ConsumeResult.SUCCESS;
+  }
+
+  static void simple(String endpoints, String topic, String group) throws Exception {
     var consumer = CLIENTS.newSimpleConsumerBuilder().setClientConfiguration(configuration(endpoints))
         .setConsumerGroup(group).setAwaitDuration(Duration.ofSeconds(1))
         .setSubscriptionExpressions(Map.of(topic, new FilterExpression("TagA || TagB"))).build();
     say("{\"event\": \"started\"}");
-    Map<String, Integer> seen = new ConcurrentHashMap<>();
-    long end = System.nanoTime() + seconds * 1_000_000_000L;
-    while (seen.size() < count && System.nanoTime() < end) {
-      try {
-        for (var message : consumer.receive(32, Duration.ofSeconds(30))) {
-          seen.merge(StandardCharsets.UTF_8.decode(message.getBody()).toString(), 1, Integer::sum);
-          consumer.ack(message);
+    var threads = Executors.newFixedThreadPool(SENDERS);
+    for (int each = 0; each < SENDERS; each++) {
+      threads.submit(() -> {
+        while (true) {
+          try {
+            for (var message : consumer.receive(32, Duration.ofSeconds(30))) {
+              got(message);
+              consumer.ack(message);
+            }
+          } catch (Throwable error) {
+            say("{\"event\": \"error\", \"error\": \"" + error.getClass().getSimpleName() + "\"}");
+            Thread.sleep(100);
+          }
         }
-      } catch (Throwable error) {
-        say("{\"event\": \"error\", \"error\": \"" + error.getClass().getSimpleName() + "\"}");
-        Thread.sleep(100);
-      }
+      });
     }
-    finished(seen);
   }
 
-  static void finished(Map<String, Integer> seen) {
-    int deliveries = seen.values().stream().mapToInt(Integer::intValue).sum();
-    say("{\"event\": \"done\", \"deliveries\": " + deliveries + ", \"bodies\": " + list(seen.keySet()) + "}");
-  }
-
-  static void push(String endpoints, String topic, String group, int count, int seconds) throws Exception {
-    Map<String, Integer> seen = new ConcurrentHashMap<>();
-    var enough = new CountDownLatch(1);
-    CLIENTS.newPushConsumerBuilder()
-        .setClientConfiguration(configuration(endpoints))
-        .setConsumerGroup(group)
+  static void push(String endpoints, String topic, String group) throws Exception {
+    CLIENTS.newPushConsumerBuilder().setClientConfiguration(configuration(endpoints)).setConsumerGroup(group)
         .setSubscriptionExpressions(Map.of(topic, new FilterExpression("TagA || TagB")))
-        .setMessageListener(message -> {
-          seen.merge(StandardCharsets.UTF_8.decode(message.getBody()).toString(), 1, Integer::sum);
-          if (seen.size() >= count) enough.countDown();
-          return ConsumeResult.SUCCESS;
-        })
-        .build();
+        .setMessageListener(Grpc::got).build();
     say("{\"event\": \"started\"}");
-    enough.await(seconds, TimeUnit.SECONDS);
-    Thread.sleep(500);
-    finished(seen);
   }
 
   public static void main(String[] asked) throws Exception {
-    if (asked[0].equals("send")) {
-      send(asked[1], asked[2], Integer.parseInt(asked[3]), asked.length > 4 ? asked[4] : "normal");
-    } else if (asked[0].equals("push")) {
-      push(asked[1], asked[2], asked[3], Integer.parseInt(asked[4]), (int) Double.parseDouble(asked[5]));
-    } else {
-      simple(asked[1], asked[2], asked[3], Integer.parseInt(asked[4]), (int) Double.parseDouble(asked[5]));
+    switch (asked[0]) {
+      case "send" -> send(asked[1], asked[2], Integer.parseInt(asked[3]), asked.length > 4 ? asked[4] : "normal");
+      case "push" -> push(asked[1], asked[2], asked[3]);
+      default -> simple(asked[1], asked[2], asked[3]);
     }
-    System.exit(0);
+    Thread.currentThread().join();
   }
 }
