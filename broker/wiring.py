@@ -26,6 +26,7 @@ from broker.features.admin.accounts import AccountAdmin
 from broker.features.admin.broker import BrokerAdmin, Inspection, Parts, Upkeep, own_version
 from broker.features.admin.clients import ClientAdmin
 from broker.features.admin.groups import GroupAdmin, OffsetAdmin
+from broker.features.admin.moves import Moves
 from broker.features.admin.progress import ProgressAdmin
 from broker.features.admin.replication import MasterSlaveAdmin, ReplicationAdmin, TakeGroup
 from broker.features.admin.routes import Administration
@@ -40,6 +41,7 @@ from broker.features.delay_routing import Placing, Wheel
 from broker.features.feature import Peers, ReplicaContext
 from broker.features.joining import log_in_sync
 from broker.features.live_config import LiveConfig, creation_rules
+from broker.features.logical_queues import Homes, LogicalQueues, Serving
 from broker.features.long_poll import HoldTable, LongPolling
 from broker.features.offsets import FirstOffset, Leaderless, OffsetCommits, OffsetResets
 from broker.features.pop.requests import AckProcessor, PopProcessor, PopQuestions
@@ -303,11 +305,23 @@ class Wiring:
             """A reset moved consumer groups in these queues: check the requests that wait there."""
             polling.touched(moved)
             pops.waking.touched(moved)
+            logical.wake()
 
         leaderless = Leaderless(replica, forwarder, members.consumer_ids)
         consumers = ConsumerProcessor(replica, members, leases, pending, first, leaderless)
+        sends = SendProcessor(replica, placing, timers.cancel_by_send)
+        send_back = SendBackProcessor(
+            replica, statistics, self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back")
+        )
+        resets = OffsetResets(replica, reach, members.consumer_ids, wake)
+        topics = TopicAdmin(replica, registration, retention)
+        homes = Homes(replica, registration, self.client.invoke)
+        logical: LogicalQueues = LogicalQueues(
+            replica, homes, Serving(sends, pulls, commits, resets, consumers, send_back, first)
+        )
+        moves = Moves(replica, homes, logical, topics, leases, peers, registration)
         processors = Processors(
-            send=SendProcessor(replica, placing, timers.cancel_by_send),
+            send=sends,
             plain=PlainSends(replica),
             atomic=AtomicProcessor(replica),
             pull=pulls,
@@ -316,11 +330,7 @@ class Wiring:
             acks=AckProcessor(replica, revive, pops.waking),
             assignments=AssignmentProcessor(replica, members, registration),
             offsets=commits,
-            send_back=SendBackProcessor(
-                replica,
-                statistics,
-                self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back"),
-            ),
+            send_back=send_back,
             timers=timers,
             transactions=TransactionProcessor(replica, placing, checks),
             clients=ClientProcessor(replica, members, registration),
@@ -328,7 +338,7 @@ class Wiring:
             query=QueryProcessor(replica),
             replies=ReplyProcessor(replica, reach, lambda: self.address),
             admin=self._administration(
-                replica, parts, reach, members, wake, statistics, registration, commits, accounts, retention
+                replica, parts, reach, members, resets, statistics, topics, moves, commits, accounts, retention
             ),
             admin_allow=config.admin_allow,
         )
@@ -336,7 +346,14 @@ class Wiring:
         store.pending = leaderless.pack
         store.accounts = access.has_accounts
         dispatcher = Dispatcher(
-            replicator, forwarder, make_routes(processors, lanes), leaderless, calls.answered, counters, access
+            replicator,
+            forwarder,
+            make_routes(processors, lanes),
+            leaderless,
+            calls.answered,
+            counters,
+            access,
+            logical.accept,
         )
         state.on_touched += [polling.touched, schedule.touched, timer.touched, pops.waking.touched]
         store.waiting += [schedule.oldest_position, timer.oldest_position, checks.oldest_position]
@@ -362,6 +379,7 @@ class Wiring:
                 timer.run_term,
                 checks.run_term,
                 revive.run_term,
+                moves.run_term,
                 retention.run_term,
                 members.run_term,
                 members.expire_inherited,
@@ -372,6 +390,7 @@ class Wiring:
                 lambda event: polling.role_changed(),
                 leaderless.role_changed,
                 pops.role_changed,
+                lambda event: logical.wake(),
             ],
         )
         housekeeping = Housekeeping(replica, members, rates, replicator.disk_writes.mark)
@@ -382,6 +401,7 @@ class Wiring:
             timers.run,
             relay.run,
             pulls.run,
+            dispatcher.run,
             polling.run,
             pops.waking.run,
             terms.run,
@@ -405,16 +425,17 @@ class Wiring:
         parts: Parts,
         reach: ClientReach,
         members: Members,
-        wake: Callable[[Mapping[int, int]], None],
+        resets: OffsetResets,
         statistics: Statistics,
-        registration: Registration,
+        topics: TopicAdmin,
+        moves: Moves,
         commits: OffsetCommits,
         accounts: AccountAdmin,
         retention: TopicRetention,
     ) -> Administration:
-        resets = OffsetResets(replica, reach, members.consumer_ids, wake)
         return Administration(
-            topics=TopicAdmin(replica, registration, retention),
+            topics=topics,
+            moves=moves,
             retention=retention,
             groups=GroupAdmin(replica, members),
             progress=ProgressAdmin(replica, commits, statistics),

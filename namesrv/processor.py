@@ -36,6 +36,7 @@ from namesrv.route_info import (
     TopicQueues,
 )
 from trimq.errors import ProtocolError
+from trimq.message.names import LOGICAL_GROUP
 from trimq.remoting.listening import host_of, is_local
 from trimq.wire.body.base import UNSET
 from trimq.wire.body.register import RegisterBrokerBody
@@ -158,9 +159,10 @@ def _group(group: BrokerGroup) -> BrokerData:
     )
 
 
-def route(found: Route, order_conf: str | None = None) -> bytes:
-    """The answer to 105."""
-    return TopicRouteData(
+def route(found: Route, order_conf: str | None = None, *, logical: bool = True) -> bytes:
+    """The answer to 105. `logical`: the client knows logical queues."""
+    mappings = {name: queues.mapping for name, queues in found.queues if queues.mapping is not None}
+    data = TopicRouteData(
         brokerDatas=[_group(group) for group in found.groups],
         queueDatas=[
             QueueData(
@@ -172,8 +174,28 @@ def route(found: Route, order_conf: str | None = None) -> bytes:
             )
             for name, queues in found.queues
         ],
-        orderTopicConf=UNSET if order_conf is None else order_conf,
-    ).to_json()
+        orderTopicConf=UNSET if order_conf is None or mappings else order_conf,
+        topicQueueMappingByBroker=mappings or UNSET,
+    )
+    return (_as_plain(data) if mappings and not logical else data).to_json()
+
+
+def _as_plain(data: TopicRouteData) -> TopicRouteData:
+    """Logical queues as the plain queues of one broker name. Behind it is a group that passes requests on."""
+    mappings = data.topicQueueMappingByBroker or {}
+    door = max(
+        (each for each in data.brokerDatas if each.brokerName in mappings),
+        key=lambda each: (0 in each.brokerAddrs, len(mappings[each.brokerName].currIdMap)),
+    )
+    perm = next(each.perm for each in data.queueDatas if each.brokerName == door.brokerName)
+    count = data.logical_queues
+    return TopicRouteData(
+        brokerDatas=[
+            BrokerData(brokerAddrs=door.brokerAddrs, brokerName=LOGICAL_GROUP, cluster=door.cluster),
+            *data.brokerDatas,
+        ],
+        queueDatas=[QueueData(brokerName=LOGICAL_GROUP, perm=perm, readQueueNums=count, writeQueueNums=count)],
+    )
 
 
 def cluster_info(groups: Iterable[BrokerGroup]) -> bytes:
@@ -208,9 +230,14 @@ def read_registration(header: RegisterBrokerHeader, command: Command, *, whole: 
         raise ProtocolError(f"brokerId {header.broker_id}: 0 to {BROKER_ID_MAX} is allowed")
     body = RegisterBrokerBody.read(command.body, compressed=header.compressed, crc32=header.body_crc32)
     table = body.topicConfigSerializeWrapper
+    mappings = table.topicQueueMappingInfoMap or {}
     topics = {
         checked(name, "topic"): TopicQueues(
-            max(0, config.readQueueNums), max(0, config.writeQueueNums), config.perm, config.topicSysFlag
+            max(0, config.readQueueNums),
+            max(0, config.writeQueueNums),
+            config.perm,
+            config.topicSysFlag,
+            mappings.get(name),
         )
         for name, config in table.topicConfigTable.items()
     }
@@ -279,7 +306,7 @@ class Processor:
     table: RouteTable = field(default_factory=RouteTable)
     kv: KVConfig = field(default_factory=KVConfig)
     """Replaced as a whole by `change_kv`."""
-    _routes: dict[str, bytes] = field(default_factory=dict)
+    _routes: dict[tuple[str, bool], bytes] = field(default_factory=dict)
     """Encoded route bodies, valid while the table has the generation `_routes_of`."""
     _routes_of: int = -1
 
@@ -393,11 +420,12 @@ class Processor:
     # -- clients -------------------------------------------------------------------------------------------------
 
     def route(self, request: Request) -> bytes:
-        topic = GetRouteHeader.from_ext(request.command.ext).topic
+        header = GetRouteHeader.from_ext(request.command.ext)
+        topic, logical = header.topic, header.logical or request.command.is_of_java_5
         if self._routes_of != self.table.generation:
             self._routes.clear()
             self._routes_of = self.table.generation
-        body = self._routes.get(topic)
+        body = self._routes.get((topic, logical))
         if body is None:
             found = self.table.route(topic)
             if found is None:
@@ -407,7 +435,7 @@ class Processor:
                     remark=f"No topic route info in name server for the topic: {topic}",
                 )
             order = self.kv.get(ORDER_TOPIC_CONFIG, topic) if self.config.order_message_enable else None
-            body = self._routes[topic] = route(found, order)
+            body = self._routes[topic, logical] = route(found, order, logical=logical)
         return response_to(request.command, ResponseCode.SUCCESS, body=body)
 
     def cluster_info(self, request: Request) -> bytes:

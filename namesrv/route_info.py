@@ -31,7 +31,7 @@ from typing import NoReturn
 
 import trio
 
-from trimq.wire.body.route import DataVersion
+from trimq.wire.body.route import DataVersion, MappingInfo
 
 __all__ = [
     "HEARTBEAT_LIMIT_S",
@@ -77,6 +77,8 @@ class TopicQueues:
     """2 = writable, 4 = readable."""
     sys_flag: int = 0
     """1 = unit topic, 2 = has a unit subscription."""
+    mapping: MappingInfo | None = None
+    """Of a topic with logical queues."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

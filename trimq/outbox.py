@@ -413,7 +413,7 @@ class Relay:
             ext=ext,
             body=messages[0].body if single else batch_body(messages),
         )
-        group = batch.queue.group
+        group = await self._instance.routes.find_home(batch.queue)
         answer = await self._instance.call(group, command, deadline=anyio.current_time() + ANSWER_S)
         if answer.code in _STORED:
             self._instance.routes.stored(batch.queue.topic, group)

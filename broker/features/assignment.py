@@ -84,7 +84,7 @@ class AssignmentProcessor(Feature):
 
     async def route(self, request: Request) -> bytes:
         """Code 105, a name server's: passed on to one, for clients that know a broker's address only."""
-        header = {key: request.ext[key] for key in ("topic", "acceptStandardJsonOnly") if key in request.ext}
+        header = {key: request.ext[key] for key in ("topic", "acceptStandardJsonOnly", "logical") if key in request.ext}
         header["clientAddr"] = request.reply.peer
         answer = await self._registration.ask(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header))
         if answer is None:
@@ -116,6 +116,8 @@ class AssignmentProcessor(Feature):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"mode {body.mode!r}: it is PULL or POP")
         if self._intake.view.topic(body.topic.encode()) is None:
             raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic[{body.topic}] not exist")
+        if body.mode == POP and body.topic in self._state.topics.logical:
+            raise Refused(ResponseCode.NO_PERMISSION, f"{body.topic} has logical queues, which cannot be popped")
         try:
             check_group(body.consumerGroup)
         except BadName as error:

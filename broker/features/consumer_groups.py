@@ -88,6 +88,15 @@ class Leases:
         if freed:
             await self._intake.apply([Locks(gid, "", [(tid_of(key), queue_of(key)) for key in freed])])
 
+    def holder(self, gid: int, key: int) -> str:
+        """The client whose lock on a queue has not ended; else empty."""
+        owner = self._intake.view.tables.locks.owner(gid, key)
+        return owner if owner and trio.current_time() < self._current().deadline(gid, key) else ""
+
+    def inherit(self, gid: int, key: int, client: str) -> None:
+        """See `LockLeases.inherit`."""
+        self._current().inherit(gid, key, client, trio.current_time())
+
     def _current(self) -> LockLeases:
         if self._leases is None:
             raise NotLeader(NO_LEADER)

@@ -9,7 +9,7 @@ leaves out what has not come in time: a disk that hangs must not take the metric
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -17,7 +17,8 @@ from typing import NamedTuple
 import trio
 
 from broker.features.feature import Feature, ReplicaContext
-from broker.metadata.ops import key_of, queue_of, tid_of
+from broker.metadata.ops import LogicalTopicPut, key_of, queue_of, tid_of
+from broker.metadata.queue_mapping import decided
 from broker.server.metrics import Family, gauge
 from broker.store.errors import StoreError
 from trimq.message.names import RETRY_PREFIX, is_system_group, is_system_topic
@@ -119,6 +120,9 @@ class ConsumerLag(Feature):
                     "is_retry": str(topic.name.startswith(RETRY_PREFIX)).lower(),
                     "is_system": str(is_system_group(group.name) or is_system_topic(topic.name)).lower(),
                 }
+                if isinstance(topic, LogicalTopicPut):
+                    lags += self._of_logical(labels, topic, offsets, by_queue=bool(queues_of))
+                    continue
                 queues = [
                     _Unread(key, max(offsets.get(key, 0), index.first_offset(key)), index.next_offset(key))
                     for key in (key_of(tid, queue) for queue in range(topic.read_queues))
@@ -128,6 +132,23 @@ class ConsumerLag(Feature):
                 else:
                     lags.append(_Lag.of(labels, queues))
                 await self._share(len(queues))
+        return lags
+
+    def _of_logical(
+        self, labels: dict[str, str], topic: LogicalTopicPut, offsets: Mapping[int, int], *, by_queue: bool
+    ) -> list[_Lag]:
+        """Of the logical queues at home here. Of what is unread in sealed pieces only the number is known."""
+        index, at_home = self._store.queues, topic.mapping.at_home
+        lags: list[_Lag] = []
+        for some in [[queue] for queue in at_home] if by_queue else [list(at_home)]:
+            sealed, unread = 0, []
+            for queue in some:
+                key, offset = topic.open_key(queue), offsets.get(key_of(topic.tid, queue), 0)
+                sealed += topic.mapping.sealed_after(queue, offset)
+                start = max(offset - decided(at_home[queue])[-1].start, index.first_offset(key))
+                unread.append(_Unread(key, start, index.next_offset(key)))
+            lag = _Lag.of({**labels, "queue_id": str(some[0])} if by_queue else labels, unread)
+            lags.append(_Lag(lag.labels, (), lag.messages + sealed, None, None) if sealed else lag)
         return lags
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

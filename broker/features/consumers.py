@@ -10,10 +10,11 @@ from __future__ import annotations
 from broker.features.consumer_groups import Leases, Members
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.offsets import FirstOffset, Leaderless
-from broker.metadata.ops import key_of
+from broker.metadata.ops import LogicalTopicPut, key_of
 from broker.replication.pending_offsets import PendingCollector
-from broker.server.request import Refused, Request
+from broker.server.request import IsLogical, Refused, Request
 from broker.store.errors import StoreError
+from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.body.heartbeat import MQ, ConsumerIdList, LockRequest, LockResponse
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.client import ConsumerListHeader
@@ -71,6 +72,8 @@ class ConsumerProcessor(Feature):
             await self._replicator.barrier()
         group = self._state.groups.get(header.consumer_group)
         topic = self._state.topics.get(header.topic.encode())
+        if isinstance(topic, LogicalTopicPut):
+            raise IsLogical
         offset = None
         if topic is not None and group is not None:
             offset = self._state.offsets.get(group.gid, key_of(topic.tid, header.queue_id))
@@ -132,6 +135,8 @@ class ConsumerProcessor(Feature):
             raise Refused(
                 ResponseCode.TOPIC_NOT_EXIST, f"topic {topic} does not exist here: create it or refresh the route"
             )
+        if isinstance(info, LogicalTopicPut):
+            raise IsLogical
         if not 0 <= queue < max(info.read_queues, info.write_queues):
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
@@ -142,22 +147,26 @@ class ConsumerProcessor(Feature):
 
     async def lock(self, request: Request) -> bytes:
         """Code 41: the subset of queues that the client owns now."""
-        body, gid, keys = self._locks(request)
-        if gid == 0:
-            gid = self._intake.ensure_group(body.consumerGroup).gid
-        owned = await self._leases.lock(gid, body.clientId, list(keys))
-        return request.success(body=LockResponse(lockOKMQSet=[keys[key] for key in owned]).to_json())
+        owned = await self.change_locks(_of_plain_queues(request), locking=True)
+        return request.success(body=LockResponse(lockOKMQSet=owned).to_json())
 
     async def unlock(self, request: Request) -> bytes:
         """Code 42."""
-        body, gid, keys = self._locks(request)
-        if gid:
-            await self._leases.unlock(gid, body.clientId, list(keys))
+        await self.change_locks(_of_plain_queues(request), locking=False)
         return request.success()
 
-    def _locks(self, request: Request) -> tuple[LockRequest, int, dict[int, MQ]]:
-        """The body, the consumer group's id (0: unknown yet) and the queues of ours that it names, by key."""
-        body = LockRequest.from_json(request.command.body)
+    async def change_locks(self, body: LockRequest, *, locking: bool) -> list[MQ]:
+        """Take locks of this group's queues, or give them back; returns those that the client owns now."""
+        gid, keys = self._locks(body)
+        if locking:
+            gid = gid or self._intake.ensure_group(body.consumerGroup).gid
+            return [keys[key] for key in await self._leases.lock(gid, body.clientId, list(keys))]
+        if gid:
+            await self._leases.unlock(gid, body.clientId, list(keys))
+        return []
+
+    def _locks(self, body: LockRequest) -> tuple[int, dict[int, MQ]]:
+        """The consumer group's id (0: unknown yet) and the queues of ours that the body names, by key."""
         if not body.clientId or not body.consumerGroup:
             raise Refused(ResponseCode.SYSTEM_ERROR, "a lock names clientId and consumerGroup")
         if len(body.mqSet) > LOCKS_MAX:
@@ -165,7 +174,11 @@ class ConsumerProcessor(Feature):
         keys: dict[int, MQ] = {}
         for queue in body.mqSet:
             info = self._intake.view.topic(queue.topic.encode())
-            if (
+            if isinstance(info, LogicalTopicPut):
+                if queue.queueId not in info.mapping.at_home:
+                    raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"a queue of {info.name} has moved: ask again")
+                keys[key_of(info.tid, queue.queueId)] = queue
+            elif (
                 info is not None
                 and 0 <= queue.queueId < max(info.read_queues, info.write_queues)
                 and queue.brokerName in ("", self._config.broker_name)
@@ -176,4 +189,11 @@ class ConsumerProcessor(Feature):
             raise Refused(
                 ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {body.consumerGroup} does not exist here"
             )
-        return body, group.gid if group is not None else 0, keys
+        return group.gid if group is not None else 0, keys
+
+
+def _of_plain_queues(request: Request) -> LockRequest:
+    body = LockRequest.from_json(request.command.body)
+    if len(body.mqSet) <= LOCKS_MAX and any(queue.brokerName == LOGICAL_GROUP for queue in body.mqSet):
+        raise IsLogical
+    return body

@@ -58,14 +58,14 @@ from broker.features.long_poll import HeldPull
 from broker.log.requests import Refused
 from broker.metadata.clients import Consumer
 from broker.metadata.groups import GroupInfo
-from broker.metadata.ops import Reset, key_of, queue_of, tid_of
+from broker.metadata.ops import LogicalTopicPut, Reset, key_of, queue_of, tid_of
 from broker.replication.base import Busy, EntryFate, NotLeader, Outcome, Replicator, RoleEvent
 from broker.replication.forwarding import Forwarder
 from broker.replication.master_slave.rules import RAFT
 from broker.server.client_calls import ClientReach
-from broker.server.request import Typed, client_of, later, success
+from broker.server.request import IsLogical, Typed, client_of, later, success
 from trimq.errors import ProtocolError
-from trimq.message.names import RETRY_PREFIX
+from trimq.message.names import LOGICAL_GROUP, RETRY_PREFIX
 from trimq.remoting.server import Connection
 from trimq.wire.body.heartbeat import MQ, ConsumerIdList
 from trimq.wire.body.running import reset_body
@@ -116,6 +116,12 @@ class OffsetCommits(Feature):
 
     def update(self, request: Typed[UpdateOffsetHeader], reply: ReplyTo) -> bytes | None:
         """Code 15. Answered when the offset is applied; a oneway commit gets no answer."""
+        if request.header.topic in self._state.topics.logical:
+            raise IsLogical
+        return self.take(request, reply)
+
+    def take(self, request: Typed[UpdateOffsetHeader], reply: ReplyTo) -> bytes | None:
+        """The same for any queue whose offsets this group has."""
         header = request.header
         if header.commit_offset < 0:
             return success(request)  # "I never read this queue": nothing to remember
@@ -277,6 +283,8 @@ class Leaderless(Feature):
         return encode_response(command.opaque, command.serialize, ResponseCode.SUCCESS, {}, "", body)
 
     def _offset(self, command: Command, header: QueryOffsetHeader) -> bytes | None:
+        if header.topic in self._state.topics.logical:
+            return None  # the queue may have moved on, with its offsets
         known = self._intake.terms.provisional.get(
             header.consumer_group, header.topic, header.queue_id, self._applied(header)
         )
@@ -336,7 +344,8 @@ class OffsetResets(Feature):
         for tid, queue, offset in rows:
             info = self._intake.state.topics.by_id.get(tid)
             if info is not None:
-                mq = MQ(brokerName=self._config.broker_name, queueId=queue, topic=info.name)
+                name = LOGICAL_GROUP if isinstance(info, LogicalTopicPut) else self._config.broker_name
+                mq = MQ(brokerName=name, queueId=queue, topic=info.name)
                 by_topic.setdefault(info.name, {})[mq] = offset
         for topic, table in by_topic.items():
             self._tell(group.name, topic, table, timestamp)

@@ -21,16 +21,18 @@ from collections import deque
 from typing import TYPE_CHECKING
 
 import trio
+from msgspec.structs import replace
 
 from broker.config import BrokerConfig
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.long_poll import HeldPull, HoldTable
 from broker.features.offsets import OffsetCommits
 from broker.filter.selection import FilterCache, FilterError, Selection, SqlFilter
+from broker.metadata.clients import Subscription
 from broker.metadata.groups import settings_of
-from broker.metadata.ops import key_of
+from broker.metadata.ops import LogicalTopicPut, key_of
 from broker.replication.base import NotLeader
-from broker.server.request import Refused, Typed, client_of
+from broker.server.request import IsLogical, Refused, Typed, client_of
 from broker.server.worker_pool import Lane
 from broker.store.errors import StoreError
 from broker.store.message_store import Found, NeedDisk
@@ -144,6 +146,8 @@ class PullProcessor(Feature):
             )
         if not topic.perm & 4:
             raise Refused(ResponseCode.NO_PERMISSION, f"topic {header.topic} is not readable (perm {topic.perm})")
+        if type(topic) is LogicalTopicPut:
+            raise IsLogical
         if not 0 <= header.queue_id < topic.read_queues:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
@@ -156,7 +160,7 @@ class PullProcessor(Feature):
             return None
         self._commits.pulled(header, reply)
         now = trio.current_time()
-        count, size = self._limits(reply, header)
+        count, size = self._limits(header, ours=client_of(reply) is not None)
         pull = HeldPull(
             reply=reply,
             opaque=request.opaque,
@@ -196,6 +200,13 @@ class PullProcessor(Feature):
         """What the client wants; as words when that has to be compiled first."""
         if header.sys_flag & PullFlag.SUBSCRIPTION:
             return self._parse(header.subscription, header.expression_type)
+        subscription = self._subscription(header, reply)
+        if subscription.filter is None:
+            return self._parse(subscription.expression, subscription.expression_type)
+        return subscription.filter
+
+    def _subscription(self, header: PullHeader, reply: ReplyTo) -> Subscription:
+        """What the client's heartbeat said."""
         found = self._clients.consumer_group(header.consumer_group)
         if found is None:
             raise Refused(
@@ -219,9 +230,30 @@ class PullProcessor(Feature):
                 f"the subscription of {header.consumer_group} to {header.topic} is older than the pull's:"
                 " send a heartbeat first",
             )
-        if subscription.filter is None:
-            return self._parse(subscription.expression, subscription.expression_type)
-        return subscription.filter
+        return subscription
+
+    def spelled_out(self, header: PullHeader, reply: ReplyTo, *, passed_on: bool) -> PullHeader:
+        """The pull with its filter, limits and hold time, for a replica group that does not know its client."""
+        if not header.sys_flag & PullFlag.SUBSCRIPTION:
+            said = self._subscription(header, reply)
+            header = replace(header, subscription=said.expression, expression_type=said.expression_type)
+        self.selection(header)
+        count, size = self._limits(header, ours=passed_on or client_of(reply) is not None)
+        return replace(
+            header,
+            sys_flag=header.sys_flag | int(PullFlag.SUBSCRIPTION),
+            max_msg_nums=count,
+            max_msg_bytes=size,
+            suspend_timeout_millis=int(self._hold_s(header) * 1000) if header.sys_flag & PullFlag.SUSPEND else 0,
+        )
+
+    def selection(self, header: PullHeader) -> Selection:
+        """The filter that a pull spells out. Raises `Refused`."""
+        wanted = self._parse(header.subscription, header.expression_type)
+        try:
+            return wanted if isinstance(wanted, TagFilter | SqlFilter) else self._filters.compile(*wanted)
+        except FilterError as error:
+            raise parse_failed(error) from None
 
     def _parse(self, expression: str, expression_type: str) -> Selection | tuple[str, str]:
         check_type(self._config, expression_type)
@@ -253,8 +285,7 @@ class PullProcessor(Feature):
         info = self._state.groups.get(group)
         return info is None or settings_of(info.settings).consume_broadcast_enable
 
-    def _limits(self, reply: ReplyTo, header: PullHeader) -> tuple[int, int]:
-        ours = client_of(reply) is not None
+    def _limits(self, header: PullHeader, *, ours: bool) -> tuple[int, int]:
         count = OURS_COUNT_MAX if ours else self._config.hot_count
         size = OURS_BYTES_MAX if ours else self._config.hot_bytes
         if header.max_msg_bytes is not None and header.max_msg_bytes > 0:

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from broker.config import BrokerConfig
-from broker.features.admin.wire_forms import data_version, topic_config
+from broker.features.admin.wire_forms import data_version, mapping_infos, topic_config
 from broker.features.delay import DELAY_TOPIC
 from broker.features.delay_routing import TIMER_QUEUES, TIMER_TOPIC
 from broker.features.live_config import in_force
@@ -39,6 +39,7 @@ from broker.replication.base import Replicator, RoleEvent
 from trimq.errors import TrimqError
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.remoting.address_page import REFRESH_S
+from trimq.wire.body.base import UNSET
 from trimq.wire.body.register import RegisterBrokerBody, body_crc32
 from trimq.wire.body.route import DataVersion, QueueData, TopicRouteData
 from trimq.wire.body.topic_config import TopicConfig, TopicConfigTable
@@ -338,6 +339,8 @@ class Registration:
         changed = self._state.topics.changed_since(server.topics)
         if self.broker_id != 0 or changed is None or len(changed) > SINGLY_MAX or not server.singly:
             return False
+        if not changed.isdisjoint(self._state.topics.logical):
+            return False  # only a whole table has room for mappings
         version = data_version(self._state, self._replicator, self._stamp)
         for name in sorted(changed):
             with trio.fail_after(CALL_S):
@@ -387,6 +390,7 @@ class Registration:
             topicConfigSerializeWrapper=TopicConfigTable(
                 dataVersion=data_version(state, self._replicator, self._stamp),
                 topicConfigTable={topic.topicName: topic for topic in shown if topic is not None},
+                topicQueueMappingInfoMap=(broker_id == 0 and mapping_infos(state)) or UNSET,
             )
         ).to_json()
         header = RegisterBrokerHeader(

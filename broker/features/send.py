@@ -30,15 +30,17 @@ from broker.log.dedup import same_id
 from broker.log.requests import NO_HOST, Answer, PutMessage, refusal_frame
 from broker.log.sends import make_run
 from broker.metadata.groups import settings_of
+from broker.metadata.ops import LogicalTopicPut
 from broker.metadata.topics import TopicInfo
 from broker.metadata.transactions import OPEN_MAX
 from broker.replication.base import Busy, NotLeader, ReplyTo
-from broker.server.request import Refused, Typed, later
+from broker.server.request import IsLogical, Refused, Typed, later
 from broker.store.errors import StoreError
 from trimq.errors import BadName, BadRequest, ProtocolError, RecordError
 from trimq.message import names, properties
 from trimq.message.batch import BatchElement, iter_batch
 from trimq.message.ids import host_bytes, offset_message_id
+from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import Record
 from trimq.wire.body.atomic import AtomicMessage, decode_atomic, encode_places
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -75,7 +77,18 @@ class SendProcessor(Feature):
             raise
         return None
 
-    def _admit(self, request: Typed[SendHeader], reply: ReplyTo) -> None:
+    def to_piece(self, request: Typed[SendHeader], reply: ReplyTo) -> None:
+        """The same for a logical queue; the header names the physical one."""
+        raw = request.header.properties.encode(errors="replace")
+        if _in_batch_forbidden(raw) or (_may_wait(raw) and properties.parse(raw).get("TRAN_MSG", "").lower() == "true"):
+            raise Refused(
+                ResponseCode.MESSAGE_ILLEGAL,
+                f"{request.header.topic} has logical queues, which take no delayed or transactional messages:"
+                " send those to a plain topic",
+            )
+        self._admit(request, reply, piece=True)
+
+    def _admit(self, request: Typed[SendHeader], reply: ReplyTo, *, piece: bool = False) -> None:
         header = request.header
         topic = header.topic
         if not self._config.permission & 2 or (self._store.closed_to_producers and not names.is_derived(topic)):
@@ -84,6 +97,10 @@ class SendProcessor(Feature):
         info = self._intake.view.topic(name)
         if info is None:
             self._check_name(topic)
+            if piece or header.broker_name == LOGICAL_GROUP:
+                raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {topic} does not exist here: refresh the route")
+        elif type(info) is LogicalTopicPut and not piece:
+            raise IsLogical
         if names.is_reserved(topic):
             raise Refused(ResponseCode.NO_PERMISSION, f"topic {topic} is reserved for the system: send to another one")
         if info is not None:
@@ -361,6 +378,8 @@ class AtomicProcessor(Feature):
         topic, queue, sys_flag, flag, raw, body = each
         self._check_topic(topic)
         info = self._intake.view.topic(topic.encode())
+        if isinstance(info, LogicalTopicPut):
+            raise Refused(ResponseCode.MESSAGE_ILLEGAL, f"{topic} has logical queues, which take no atomic sends")
         if info is not None and queue >= max(info.read_queues, info.write_queues):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"queue {queue} of topic {topic} does not exist")
         if len(body) > self._config.max_message_bytes or len(raw) > properties.MAX_BYTES:

@@ -16,7 +16,7 @@ from broker.features.send import MAX_RECONSUME_VERSION
 from broker.features.statistics import Statistics
 from broker.log.requests import PutMessage
 from broker.metadata.groups import settings_of
-from broker.server.request import Refused, Request
+from broker.server.request import IsLogical, Refused, Request
 from broker.store.errors import StoreError
 from trimq.errors import RecordError
 from trimq.message import names, properties
@@ -42,6 +42,32 @@ class SendBackProcessor(Feature):
     async def send_back(self, request: Request) -> bytes | None:
         """Read the message, place its copy. The intake answers. Raises `Refused`."""
         header = SendBackHeader.from_ext(request.ext)
+        logical = self._state.topics.logical
+        if header.origin_topic in logical:
+            self._access.require(request, SUB, header.origin_topic)
+            raise IsLogical
+        members = self._clients.consumer_group(header.group) if logical and not header.origin_topic else None
+        if members is not None and not logical.keys().isdisjoint(members.subscriptions()):
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"{header.group} reads logical queues, where a position alone may be that of another message:"
+                " name originTopic and originMsgId",
+            )
+        return await self.take(request, header)
+
+    async def has(self, header: SendBackHeader) -> bool:
+        """Whether this group's log has that very message at the position."""
+        try:
+            record = await self._read(header.offset)
+        except Refused:
+            return False
+        found = properties.parse(record.properties)
+        ids = found.get("UNIQ_KEY"), offset_message_id(record.store_host, record.position)
+        topics = record.topic.decode(), found.get(properties.RETRY_TOPIC)
+        return header.origin_msg_id in ids and header.origin_topic in topics
+
+    async def take(self, request: Request, header: SendBackHeader) -> bytes | None:
+        """`send_back`, for a message that lies in this group."""
         info = self._intake.view.group(header.group)
         if info is None:
             raise Refused(

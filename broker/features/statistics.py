@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from broker.metadata.ops import key_of, tid_of
+from broker.metadata.ops import LogicalTopicPut, key_of, tid_of
 from broker.metadata.state import GroupState
 from broker.server.metrics import Counters
 from broker.store.errors import StoreError
@@ -164,6 +164,18 @@ class Statistics:
         found: dict[int, dict[int, int]] = {}
         for key, offset in self._state.offsets.of_group(gid).items():
             found.setdefault(tid_of(key), {})[key] = offset
+        for info in self._state.topics.logical.values():
+            if info.tid in found:
+                found[info.tid] = self._in_pieces(info, found[info.tid])
+        return found
+
+    def _in_pieces(self, info: LogicalTopicPut, offsets: Mapping[int, int]) -> dict[int, int]:
+        """Offsets in logical queues as those in this group's physical ones: a move is no progress."""
+        found: dict[int, int] = {}
+        for physical, (queue, piece) in info.mapping.pieces.items():
+            key = key_of(info.tid, physical)
+            within = offsets.get(key_of(info.tid, queue), 0) - piece.start if piece.start >= 0 else 0
+            found[key] = min(max(0, within), self._queues.next_offset(key))
         return found
 
     async def _bytes(self, reader: int, ends: Mapping[int, int], sized: dict[tuple[int, int], int]) -> int:

@@ -27,7 +27,7 @@ from broker.log.requests import Answer, OutcomeUnknown, PutMessage, Refused, pla
 from broker.log.sends import Sends
 from broker.log.terms import IntakeConfig, LogView, Terms, told
 from broker.metadata.groups import GroupInfo
-from broker.metadata.ops import GroupPut, Op, Scalar, TopicDel, TopicPut, encode_op, key_of
+from broker.metadata.ops import GroupPut, LogicalTopicPut, Op, Scalar, TopicDel, TopicPut, encode_op, key_of
 from broker.metadata.topics import TopicInfo
 from broker.replication.base import EntryFate, NotLeader, Outcome, Replies, Settled
 from trimq.wire.codes import ResponseCode
@@ -235,7 +235,12 @@ class Intake:
         info = term.view.topic(topic.encode())
         if info is None:
             raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {topic!r} does not exist")
-        if not 0 <= queue < max(info.read_queues, info.write_queues):
+        end = None
+        if isinstance(info, LogicalTopicPut):
+            if queue not in info.mapping.at_home:
+                raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of topic {topic!r} has moved")
+            end = info.mapping.end(queue, term.view.next_offset(info.open_key(queue)))
+        elif not 0 <= queue < max(info.read_queues, info.write_queues):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"queue {queue} of topic {topic!r} does not exist")
         gid = (term.view.group(group) or self.ensure_group(group)).gid
         taken = term.commits.commit(
@@ -246,6 +251,7 @@ class Intake:
             newest_puller=newest_puller,
             forced=forced,
             first_poll=first_poll,
+            end=end,
             answer=answer,
         )
         if taken:

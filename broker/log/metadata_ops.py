@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from broker.log.requests import Refused
-from broker.metadata.ops import LEVEL_OF, ConfigPut, GroupPut, Op, Scalar, TopicPut
+from broker.metadata.ops import LEVEL_OF, ConfigPut, GroupPut, LogicalTopicPut, Op, Scalar, TopicPut
 from broker.metadata.settings import check_setting
 from broker.metadata.tables import Overlaid
 from trimq.wire.codes import ResponseCode
@@ -91,7 +91,14 @@ def topic_change(
     """The op that creates a topic or gives it these settings."""
     known = tables.topics.get(name.encode())
     tid = tables.topics.highest + 1 if known is None else known.tid
-    return TopicPut(tid, name, read_queues, write_queues, perm, filter_type, sys_flag, order, dict(attributes or {}))
+    put = TopicPut(tid, name, read_queues, write_queues, perm, filter_type, sys_flag, order, dict(attributes or {}))
+    if not isinstance(known, LogicalTopicPut):
+        return put
+    if (read_queues, write_queues) != (known.read_queues, known.write_queues):
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER, f"{name} has logical queues: `trimq admin topic spread` changes them"
+        )
+    return LogicalTopicPut(*put.fields(), mapping=known.mapping)
 
 
 def create_group(

@@ -96,11 +96,15 @@ class OffsetCommits:
         forced: bool,
         answer: Answer | None,
         first_poll: bool = False,
+        end: int | None = None,
     ) -> bool:
-        """Judge one update. True when it became pending. Raises `Refused` for an offset beyond the queue's end."""
+        """Judge one update. True when it became pending. Raises `Refused` for an offset beyond the queue's end.
+
+        `end`: that of a logical queue, which the index does not know.
+        """
         pending, counters = self._pending, self._counters
         stored = self.known(gid, key)
-        end = self._view.next_offset(key)
+        end = self._view.next_offset(key) if end is None else end
         verdict = judge_offset(
             offset,
             stored=stored,

@@ -48,7 +48,7 @@ from broker.log.metadata_ops import check_ops, create_topic
 from broker.log.requests import MARK_BYTES, Answer, PutMessage, Refused, RunAnswer, failure_frame, refusal_frame
 from broker.log.terms import Term, Terms, illegal, told
 from broker.metadata.id_window import id_key
-from broker.metadata.ops import GroupDel, Op, ProducerRun, TopicDel, TopicPut, encode_op, key_of
+from broker.metadata.ops import GroupDel, LogicalTopicPut, Op, ProducerRun, TopicDel, TopicPut, encode_op, key_of
 from broker.metadata.producers import (
     RUNS_MAX,
     ProducerState,
@@ -415,6 +415,8 @@ class Sends:
                 info = known[topic] = replace(op, tid=op.tid + len(created))
                 created.append(info)
             queue_id = head.queue_id
+            if type(info) is LogicalTopicPut and queue_id not in info.mapping.open:
+                raise Refused(ResponseCode.NOT_LEADER_FOR_QUEUE, f"this queue of {info.name} is not open here")
             if not 0 <= queue_id < info.write_queues:
                 queue_id = self._queue(info, queue_id, own=head.own)
             size = len(elements)
@@ -555,7 +557,7 @@ class Sends:
         if len(born_host) != _V4_BYTES:
             return 0
         infos = [term.view.topic(topic) for topic in run.topics]
-        run.end_at_queues([info.write_queues if info is not None else 0 for info in infos])
+        run.end_at_queues([info.write_queues if type(info) is TopicPut else 0 for info in infos])
         tids = [info.tid if info is not None else -1 for info in infos]
         multi_tags = [info is not None and info.filter_type == MULTI_TAG for info in infos]
         numbers = self._next_numbers(term, run.sequences())

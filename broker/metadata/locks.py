@@ -152,6 +152,10 @@ class LockLeases:
             self._leases[gid, key] = (client, now + LEASE_S)
         return LockVerdict(granted, changed)
 
+    def inherit(self, gid: int, key: int, client: str, now: float) -> None:
+        """A full lease for the owner that a logical queue brings from another replica group."""
+        self._leases[gid, key] = (client, now + LEASE_S)
+
     def unlock(self, gid: int, client: str, keys: Iterable[int]) -> list[int]:
         """The queues that `client` really owns and gives up: to be written as op 10 with an empty owner."""
         freed = [key for key in keys if self._locks.owner(gid, key) == client]

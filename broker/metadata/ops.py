@@ -21,7 +21,7 @@ Times are milliseconds of the leader's log time. Queues are named by topic id an
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar, NamedTuple, TypeAlias
 
 import cbor2
@@ -39,6 +39,7 @@ from broker.metadata.op_fields import (
     text,
     texts,
 )
+from broker.metadata.queue_mapping import QueueMapping
 from broker.metadata.timers import TimerCancel, TimerDone
 from broker.metadata.transactions import Half, HalfChecked, HalfEnd
 
@@ -55,6 +56,7 @@ __all__ = [
     "GroupPut",
     "InSync",
     "Locks",
+    "LogicalTopicPut",
     "MembersPut",
     "NewerVersion",
     "OffsetsPut",
@@ -312,6 +314,31 @@ class TopicPut:
             boolean(order),
             texts(attributes),
         )
+
+
+@dataclass(frozen=True, slots=True)
+class LogicalTopicPut(TopicPut):
+    """The same for a topic with logical queues. Its read and write queues are this group's physical ones."""
+
+    code: ClassVar[int] = 45
+    mapping: QueueMapping = field(kw_only=True)
+
+    def changed(self, mapping: QueueMapping, physical: int = 0) -> LogicalTopicPut:
+        """With another mapping, and at least so many physical queues."""
+        physical = max(physical, self.write_queues)
+        return replace(self, read_queues=physical, write_queues=physical, mapping=mapping)
+
+    def open_key(self, queue: int) -> int:
+        """The key of the physical queue that takes the messages of a logical queue at home here."""
+        return key_of(self.tid, self.mapping.at_home[queue][-1].queue)
+
+    def fields(self) -> list[Raw]:
+        return [TopicPut.fields(self), self.mapping.fields()]
+
+    @classmethod
+    def read(cls, raw: Sequence[Raw]) -> LogicalTopicPut:
+        topic, mapping = raw
+        return cls(*TopicPut.read(topic).fields(), mapping=QueueMapping.read(mapping))
 
 
 @dataclass(frozen=True, slots=True)
@@ -629,16 +656,18 @@ _READERS: dict[int, Callable[[Sequence[Raw]], Op]] = {
     AccountDel.code: AccountDel.read,
     Audited.code: Audited.read,
     Trim.code: Trim.read,
+    LogicalTopicPut.code: LogicalTopicPut.read,
 }
 
 ACCOUNTS_LEVEL = 2
 """The feature level of groups that have accounts: raised when the first one is made."""
 TRIM_LEVEL = 3
-"""Raised when a topic first gets a retention of its own, or is purged."""
+"""Raised when a topic first gets a retention of its own or logical queues, or is purged."""
 LEVEL_OF: Mapping[int, int] = {
     **dict.fromkeys(_READERS, 1),
     **dict.fromkeys((AccountPut.code, AccountDel.code, Audited.code), ACCOUNTS_LEVEL),
     Trim.code: TRIM_LEVEL,
+    LogicalTopicPut.code: TRIM_LEVEL,
 }
 """The feature level from which a code may be written."""
 

@@ -42,6 +42,7 @@ __all__ = ["SNAPSHOT_FORMAT", "UNIQ_KEY", "GroupState", "run_of", "uncovered"]
 SNAPSHOT_FORMAT = 1
 SNAPSHOT_WITH_ACCOUNTS = 2
 """A version that knows no accounts must refuse such a snapshot: it would let everybody in."""
+SNAPSHOT_WITH_LOGICAL_QUEUES = 3
 UNIQ_KEY = b"UNIQ_KEY"
 _TOPIC_OPS = (ops.TopicPut, ops.TopicDel)
 _GROUP_OPS = (ops.GroupPut, ops.GroupDel)
@@ -246,6 +247,8 @@ class GroupState:
             "topics_changed": self.topics_changed,
             "membership": self.membership_payload,
         }
+        if self.topics.logical:
+            head["format"] = SNAPSHOT_WITH_LOGICAL_QUEUES
         return partial(_encode, head, flat)
 
     def restore(self, data: bytes) -> None:
@@ -255,7 +258,7 @@ class GroupState:
             version = raw["format"]
         except Exception as problem:
             raise ops.ControlError(f"state snapshot of {len(data)} bytes is malformed: {problem!r}") from problem
-        if version not in (SNAPSHOT_FORMAT, SNAPSHOT_WITH_ACCOUNTS):
+        if version not in (SNAPSHOT_FORMAT, SNAPSHOT_WITH_ACCOUNTS, SNAPSHOT_WITH_LOGICAL_QUEUES):
             raise ops.NewerVersion(f"state snapshot version {version!r}: written by a newer version of this program")
         try:
             for name, table in self._by_name().items():

@@ -1,4 +1,4 @@
-"""Topics of one replica group: a function of ops 1 and 2.
+"""Topics of one replica group: a function of ops 1, 2 and 45.
 
 Names are looked up as the bytes that records and requests carry, so the hot path decodes nothing. A topic id is never
 used twice: a deleted topic's name gets a new id, and with it new queues that start at 0.
@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, MutableMapping
 from typing import Any, TypeAlias
 
-from broker.metadata.ops import TopicPut
+from broker.metadata.ops import LogicalTopicPut, TopicPut
 
 __all__ = ["MULTI_TAG", "TopicInfo", "Topics"]
 
@@ -27,7 +27,7 @@ TopicInfo: TypeAlias = TopicPut
 class Topics:
     """Every topic, by name and by id."""
 
-    __slots__ = ("_recent", "by_id", "by_name", "changes", "highest")
+    __slots__ = ("_recent", "by_id", "by_name", "changes", "highest", "logical")
 
     def __init__(
         self,
@@ -39,6 +39,8 @@ class Topics:
         self.by_id: MutableMapping[int, TopicInfo] = {} if by_id is None else by_id
         self.highest = highest
         """The highest topic id ever given; the next one is one more."""
+        self.logical: dict[str, LogicalTopicPut] = {}
+        """Those with logical queues; complete in the applied state only."""
         self.changes = 0
         """Counts what was done to topics in this process."""
         self._recent: deque[str] = deque(maxlen=RECENT_MAX)
@@ -69,6 +71,8 @@ class Topics:
             raise ValueError(f"topic id {info.tid} is {known.name!r}, cannot become {info.name!r}")
         self.by_name[info.name.encode()] = info
         self.by_id[info.tid] = info
+        if isinstance(info, LogicalTopicPut):
+            self.logical[info.name] = info
         self.highest = max(self.highest, info.tid)
         self._changed(info.name)
 
@@ -78,6 +82,7 @@ class Topics:
         if info is None:
             return None
         del self.by_id[tid]
+        self.logical.pop(info.name, None)
         del self.by_name[info.name.encode()]
         self._changed(info.name)
         return info
@@ -93,9 +98,10 @@ class Topics:
     def restore(self, data: Mapping[str, Any]) -> None:
         self.by_name.clear()
         self.by_id.clear()
+        self.logical.clear()
         self.highest = 0
         for fields in data["topics"]:
-            self.put(TopicPut.read(fields))
+            self.put((LogicalTopicPut if len(fields) == 2 else TopicPut).read(fields))
         self.highest = data["highest"]
         self.changes += 1
         self._recent.clear()

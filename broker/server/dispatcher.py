@@ -2,11 +2,12 @@
 
 `Dispatcher` is the one way into the broker: the listener and the peer links hand it frames, all of one read pass at
 once. Where accounts are on, `broker.auth.access` takes out what may not be served. The rest is decoded, the code looked
-up, and then one of four things happens, without a task per request:
+up, and then one of these things happens:
 
 - a *hot* processor answers synchronously (or hands the request to the intake, which answers on commit);
 - a request only the leader may serve goes on to the leader as the raw frame;
 - anything else enters its lane;
+- a request that turns out to be about logical queues gets a task, since other replica groups may have to be asked;
 - an unknown code is answered REQUEST_CODE_NOT_SUPPORTED, a refusal with its own code and remark.
 
 A request that another replica forwarded to this one is served by the same table but never forwarded again.
@@ -33,7 +34,7 @@ from broker.log.requests import OutcomeUnknown, leader_ext
 from broker.replication.base import Busy, EntryFate, NotLeader, Outcome, Replicator, ReplyTo, Role, TooFewInSync
 from broker.replication.forwarding import Forwarder
 from broker.server.metrics import Counters
-from broker.server.request import Refused, Request, Typed
+from broker.server.request import IsLogical, Refused, Request, Typed
 from broker.server.worker_pool import Lane
 from trimq.errors import ProtocolError
 from trimq.wire.codes import ResponseCode
@@ -65,7 +66,6 @@ REFUSALS: Mapping[int, str] = MappingProxyType(
         353: "reading cannot be forbidden per topic yet: switch consumeEnable of the group off (updateSubGroup)",
         354: _ROCKSDB,
         355: _ROCKSDB,
-        513: "static topics are not supported: a topic's queues belong to the replica group that has them",
         902: _CONTAINER,
         903: _CONTAINER,
         908: "the flush position is not set by request: replicas find their common end by comparing terms",
@@ -90,6 +90,10 @@ log = logging.getLogger(__name__)
 
 LANE_S = 5.0
 """Longest stay of a slow request in its worker: past it the client has given up (3 s, queries 5 s)."""
+LOGICAL_S = 35.0
+"""The same for a request about logical queues, which may be a held pull."""
+LOGICAL_MAX = 16_384
+LOGICAL_BYTES_MAX = 64 << 20
 READY_S = 1.5
 """How long a request waits for this replica, which is elected already, to become a ready leader."""
 
@@ -169,7 +173,11 @@ class Dispatcher:
         answered: Callable[[ReplyTo, Command], None],
         counters: Counters,
         access: Access,
+        logical: Callable[[Request], Callable[[], Awaitable[Command]]],
     ) -> None:
+        self._logical = logical
+        self._logical_count = self._logical_bytes = 0
+        self._tasks: trio.Nursery | None = None
         self._replicator = replicator
         self._forwarder = forwarder
         self._routes = routes
@@ -183,6 +191,15 @@ class Dispatcher:
         self.busy = 0
         forwarder.serve = self.serve_forwarded
         forwarder.refusal = self.refusal
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Hold the tasks of requests about logical queues, until cancelled."""
+        async with trio.open_nursery() as self._tasks:
+            task_status.started()
+            try:
+                await trio.sleep_forever()
+            finally:
+                self._tasks = None
 
     def serve(self, reply: ReplyTo, frames: Sequence[bytes]) -> bool:
         """Handle all frames of one read pass of a client. `ProtocolError` when one of them is no request of ours.
@@ -264,6 +281,9 @@ class Dispatcher:
         except ProtocolError as error:
             self._bad_header(frame, reply, error)
             return
+        except IsLogical:
+            self._serve_logical(Request(decode(frame), reply, len(frame)))
+            return
         except Refused as refusal:
             answer = self._refused_frame(typed.opaque, typed.serialize, refusal)
         except NotLeader as error:
@@ -273,6 +293,27 @@ class Dispatcher:
             self.busy += 1
         if answer is not None and not typed.is_oneway:
             reply.send(answer)
+
+    def _serve_logical(self, request: Request) -> None:
+        if self._tasks is None or self._logical_count >= LOGICAL_MAX or self._logical_bytes >= LOGICAL_BYTES_MAX:
+            self.busy += 1
+            busy = "[OVERLOAD]too many requests for logical queues wait: try again in a second"
+            self._send(request, request.answer(ResponseCode.SYSTEM_BUSY, busy))
+            return
+        work = self._logical(request)
+
+        async def answer(request: Request) -> bytes:
+            found = await work()
+            return request.answer(found.code, found.remark, found.ext, body=found.body)
+
+        async def task() -> None:
+            self._send(request, await self._answer_slow(answer, request, ready=False, limit_s=LOGICAL_S))
+            self._logical_count -= 1
+            self._logical_bytes -= request.size
+
+        self._logical_count += 1
+        self._logical_bytes += request.size
+        self._tasks.start_soon(task)
 
     def _bad_header(self, frame: bytes, reply: ReplyTo, error: ProtocolError) -> None:
         """Fields that do not fit the code get an answer; bytes that are no frame end the connection."""
@@ -301,12 +342,17 @@ class Dispatcher:
             self.busy += 1
             self._send(request, self._refused(request, Refused(ResponseCode.SYSTEM_BUSY, route.lane.full)))
 
-    async def _answer_slow(self, handler: Slow, request: Request, *, ready: bool) -> bytes | None:
+    async def _answer_slow(
+        self, handler: Slow, request: Request, *, ready: bool, limit_s: float = LANE_S
+    ) -> bytes | None:
         try:
-            with trio.fail_after(LANE_S):
+            with trio.fail_after(limit_s):
                 if ready:
                     await self._until_ready()
                 return await handler(request)
+        except IsLogical:
+            self._serve_logical(request)
+            return None
         except Refused as refusal:
             return self._refused(request, refusal)
         except ProtocolError as error:
@@ -321,7 +367,7 @@ class Dispatcher:
             )
         except trio.TooSlowError:
             return request.answer(
-                ResponseCode.SYSTEM_ERROR, f"not finished within {LANE_S:g} s: the outcome is unknown, ask again"
+                ResponseCode.SYSTEM_ERROR, f"not finished within {limit_s:g} s: the outcome is unknown, ask again"
             )
         except Exception as error:
             # The top of a task: one request must not end the others. What broke the group ends it elsewhere.

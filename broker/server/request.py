@@ -23,11 +23,26 @@ from trimq.wire.requests import Request as Typed
 if TYPE_CHECKING:
     from trimq.wire.headers.base import Header
 
-__all__ = ["NO_EXT", "Client", "Refused", "Request", "Typed", "client_of", "later", "require_local", "success"]
+__all__ = [
+    "NO_EXT",
+    "Client",
+    "IsLogical",
+    "Refused",
+    "Request",
+    "Typed",
+    "client_of",
+    "later",
+    "require_local",
+    "success",
+]
 
 log = logging.getLogger(__name__)
 
 NO_EXT: Mapping[str, str] = {}
+
+
+class IsLogical(Exception):
+    """The request is about logical queues: the dispatcher brings it to `broker.features.logical_queues`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -298,7 +298,7 @@ async def test_replication_and_terms_of_a_single_replica(autojump_clock: MockClo
         assert epochs["brokerName"] == "broker-a"
 
 
-@pytest.mark.parametrize("code", [54, 353, 355, 513, 902, 1002, 2001])
+@pytest.mark.parametrize("code", [54, 353, 355, 902, 1002, 2001])
 async def test_a_request_that_will_not_be_served_says_why(code: int, autojump_clock: MockClock) -> None:
     async with open_local() as (_, user, _world):
         answer = await user.ask(code)

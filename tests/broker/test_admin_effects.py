@@ -79,6 +79,12 @@ REFUSED_HERE: Mapping[int, Mapping[str, object]] = {
 """What a group of one replica cannot do. Their effects in larger groups are in `tests/broker/test_raft_brokers.py`,
 `test_master_slave_brokers.py` and the drills."""
 
+OF_LOGICAL_QUEUES = {
+    Code.UPDATE_AND_CREATE_STATIC_TOPIC, Code.MOVE_QUEUES, Code.HAND_OVER_QUEUES, Code.RELEASE_PIECES,
+    Code.LIST_LEFTOVERS,
+}  # fmt: skip
+"""They need several groups: `test_logical_queues.py`."""
+
 ALREADY_SO = {Code.CLEAN_EXPIRED_CONSUMEQUEUE, Code.CLEAN_UNUSED_TOPIC}
 """What they ask for is always so; the answer says it."""
 
@@ -201,7 +207,15 @@ ACCOUNTS = {*range(3001, 3011), *range(50, 54), Code.LIST_AUDIT}
 def test_every_code_of_operators_is_listed_here() -> None:
     lane = MagicMock()
     served = set(admin_routes(MagicMock(), lane, ())) | {Code.SET_MESSAGE_REQUEST_MODE}
-    assert served == {*CHANGES, *REFUSED_HERE, *ALREADY_SO, *LOOKS, *ACCOUNTS, Code.DELETE_EXPIRED_COMMITLOG}
+    assert served == {
+        *CHANGES,
+        *REFUSED_HERE,
+        *ALREADY_SO,
+        *OF_LOGICAL_QUEUES,
+        *LOOKS,
+        *ACCOUNTS,
+        Code.DELETE_EXPIRED_COMMITLOG,
+    }
 
 
 def test_every_known_code_is_served_or_has_a_reason() -> None:

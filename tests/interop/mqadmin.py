@@ -61,20 +61,9 @@ COMMANDS: tuple[Command, ...] = (
     Command("updateOrderConf -t {t} -m put -v broker-a:4", r"success"),
     Command("updateOrderConf -t {t} -m get", r"orderConf=\[broker-a:4\]"),
     Command("updateOrderConf -t {t} -m delete", r"success"),
-    Command(
-        "updateStaticTopic -t static -qn 4 -c {c}",
-        r"static topics are not supported",
-        REFUSED,
-        "a topic's queues belong to the replica group that has them",
-        only="client5",
-    ),
-    Command(
-        "remappingStaticTopic -t {t} -c {c}",
-        r"static|mapping|[Ee]xception",
-        REFUSED,
-        "static topics are not supported",
-        only="client5",
-    ),
+    Command("updateStaticTopic -t static -qn 4 -c {c}", r"mapping data is written", only="client5"),
+    Command("remappingStaticTopic -t static -b broker-b", r"mapping data is written", only="client5"),
+    Command("topicStatus -t static", r"__syslo__global__\s+\d\s+\d+\s+10000", only="client5"),
     Command("deleteTopic -c {c} -t made", r"delete topic \[made\] from cluster \[DefaultCluster\] success"),
     # consumer groups
     Command("updateSubGroup -c {c} -g sleepers -r 5", r"create subscription group to \S+ success"),

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from broker.auth.accounts import Account, Policy, Secret
 from broker.metadata import ops
 from broker.metadata.accounts import AccountDel, AccountPut, Audited
+from broker.metadata.queue_mapping import Piece, QueueMapping
 from broker.metadata.timers import TimerCancel, TimerDone
 from broker.metadata.transactions import End, Half, HalfChecked, HalfEnd
 from broker.replication.membership import GroupDetail, encode_membership, member_of
@@ -34,6 +35,18 @@ accounts = st.builds(
     st.lists(st.builds(Policy, names, name_lists, name_lists, st.booleans(), st.booleans()), max_size=3).map(tuple),
 )
 
+chains = st.tuples(
+    st.builds(Piece, ids, names, queues, offsets, offsets, offsets),
+    st.builds(Piece, ids, names, queues, offsets, st.just(-1), st.just(0)),
+)
+mappings = st.builds(
+    QueueMapping,
+    names,
+    offsets,
+    st.integers(1, 1024),
+    st.dictionaries(queues, chains, max_size=2),
+    st.frozensets(queues),
+)
 EVERY_OP = st.one_of(
     st.builds(ops.TopicPut, ids, names, queues, queues, queues, queues, queues, st.booleans(), texts),
     st.builds(ops.TopicDel, ids),
@@ -70,6 +83,7 @@ EVERY_OP = st.one_of(
     st.builds(HalfChecked, st.lists(offsets, max_size=5)),
     st.builds(AccountPut, accounts),
     st.builds(ops.Trim, ids, st.lists(st.tuples(queues, offsets), max_size=5)),
+    st.builds(ops.LogicalTopicPut, ids, names, queues, queues, mapping=mappings),
     st.builds(AccountDel, names),
     st.builds(Audited, names, names, names),
 )
@@ -93,7 +107,7 @@ def test_assembling_is_encoding(count: int) -> None:
 
 
 def test_every_code_has_a_level() -> None:
-    assert sorted(ops.LEVEL_OF) == [*range(1, 13), *range(14, 19), 24, 25, *range(32, 41)]
+    assert sorted(ops.LEVEL_OF) == [*range(1, 13), *range(14, 19), 24, 25, *range(32, 41), 45]
 
 
 @pytest.mark.parametrize("payload", [[2, 5, []], [1, 5, [[13, 1]]], [1, 5, [[63]]], [1, 5, [["x"]]], [1, 5, [[True]]]])

@@ -8,9 +8,9 @@ and its own latencies, rates, sizes and clocks. A run can also be told exactly w
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
-__all__ = ["FAULTS", "FEATURES", "Plan", "draw_plan"]
+__all__ = ["FAULTS", "FEATURES", "Plan", "draw_plan", "with_moves"]
 
 FAULTS = (
     # machines
@@ -150,6 +150,13 @@ def draw_plan(seed: int, fault_s: float = 12.0, faults: tuple[str, ...] = ()) ->
         # Those who pop are a feature too, and have their turn in the other seeds.
         without=("poppers",) if features else (),
     )
+
+
+def with_moves(plan: Plan) -> Plan:
+    """The same faults for logical queues that move, with little other load."""
+    without = ("poppers", "tailers", "watchers", "consumers", "owed")
+    plan = replace(plan, pause_s=1.5, bursts=(1,), beat_ms=250, election_ms=1000)
+    return replace(plan, features=("moves",), groups=max(2, plan.groups), retention_s=0, producers=1, without=without)
 
 
 def _returns(seed: int) -> tuple[str, ...]:

@@ -160,7 +160,7 @@ class _Run:
         delivered = await workload.all_delivered()
         popped = await workload.all_popped()
         violations += await mix.finish()
-        if not self.plan.retention_s:  # else what is owed may be gone by right
+        if not self.plan.retention_s and "owed" not in self.plan.without:  # else what is owed may be gone by right
             violations += await owed.check()
         if not await self._equal(world):
             violations.append(f"I6: replicas do not converge: {_marks(world)}")

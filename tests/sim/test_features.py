@@ -10,7 +10,7 @@ from tests.sim.bug import Bug, find
 from tests.sim.features.mix import FEATURES, settings_of
 from tests.sim.features.planted import FEATURE_BUGS
 from tests.sim.plan import FEATURES as DRAWN
-from tests.sim.plan import Plan, draw_plan
+from tests.sim.plan import Plan, draw_plan, with_moves
 from tests.sim.run import simulate
 
 
@@ -60,6 +60,15 @@ def test_a_run_with_features_is_the_same_run_each_time() -> None:
     digests = [simulate(plan, keep=each.append).digest for each in lines]
     assert lines[0] == lines[1]
     assert digests[0] == digests[1]
+
+
+@pytest.mark.slow
+@pytest.mark.computes
+@pytest.mark.timeout(360)
+def test_logical_queues_move_through_kills() -> None:
+    result = simulate(with_moves(plan_with("ordered", seed=11, fault_s=8.0)))
+    assert result.violations == []
+    assert result.reached["queue moved"] > 0
 
 
 AT_ONCE = [

@@ -16,6 +16,7 @@ import msgspec
 import trimq
 from trimq.client.connection import Instance, refusal
 from trimq.client.timing import side_by_side
+from trimq.errors import BadRequest
 from trimq.message.names import group_of_retry, is_reserved, is_system_group, is_system_topic
 from trimq.wire.body.base import Body, decode_body, encode_body
 from trimq.wire.body.route import TopicList
@@ -97,7 +98,13 @@ async def _look_at(instance: Instance, name: str, cluster: str, only: Collection
                     offsets.setdefault(group, {}).setdefault(mq.topic, {})[mq.queueId] = found.consumerOffset
     settings = decode_body(await _ask(instance, name, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG), _Groups)
     own = TopicList.from_json(await _ask(instance, name, RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)).topicList
-    table = TopicConfigTable.from_json(await _ask(instance, name, RequestCode.GET_ALL_TOPIC_CONFIG)).topicConfigTable
+    topics = TopicConfigTable.from_json(await _ask(instance, name, RequestCode.GET_ALL_TOPIC_CONFIG))
+    if logical := [topic for topic in topics.topicQueueMappingInfoMap or () if belongs_to(topic, only)]:
+        raise BadRequest(
+            f"topics with logical queues cannot be copied: {', '.join(sorted(logical))}",
+            advice="name the other topics with --topic",
+        )
+    table = topics.topicConfigTable
     hidden = {*own, cluster, name}
     return Broker(
         cluster=cluster,

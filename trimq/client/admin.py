@@ -19,6 +19,7 @@ set is put together. Asking again is harmless.
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
@@ -35,7 +36,7 @@ from trimq.client.routes import LEADER_ID, PERM_READ, PERM_WRITE, Route
 from trimq.client.timing import side_by_side
 from trimq.errors import BadRequest, NoRoute, RecordError, TrimqError
 from trimq.message.ids import host_text, parse_offset_message_id
-from trimq.message.names import check_topic, is_system_topic, retry_topic
+from trimq.message.names import LOGICAL_GROUP, check_topic, is_system_topic, retry_topic
 from trimq.message.record import unpack_records
 from trimq.message.trace import TRACE_TOPIC, Step, read_steps
 from trimq.wire.body.base import Body, decode_body
@@ -140,7 +141,7 @@ class Finding:
         return sorted(exact, key=lambda message: message.stored_ms, reverse=True)[:limit]
 
     async def track(self, message: Received) -> Sequence[Track]:
-        at = message.queue.group
+        at = await self._instance.routes.find_home(message.queue)
         command = Command(
             code=RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, ext=TopicStatsHeader(topic=message.queue.topic).to_ext()
         )
@@ -151,7 +152,7 @@ class Finding:
         return [await self._track_of(group, message) for group in groups]
 
     async def _track_of(self, group: str, message: Received) -> Track:
-        at = message.queue.group
+        at = await self._instance.routes.find_home(message.queue)
         asked = Command(
             code=RequestCode.GET_CONSUMER_CONNECTION_LIST, ext=ConsumerConnectionHeader(consumer_group=group).to_ext()
         )
@@ -176,18 +177,20 @@ class Finding:
         queue = message.queue
         header = ConsumeStatsHeader(consumer_group=group, topic=queue.topic)
         command = Command(code=RequestCode.GET_CONSUME_STATS, ext=header.to_ext())
-        answer = await self._instance.call(queue.group, command)
+        answer = await self._instance.call(self._instance.routes.home(queue), command)
         if answer.code != ResponseCode.SUCCESS:
             return None
         for mq, offsets in ConsumeStats.from_json(answer.body).offsetTable.items():
             if (mq.topic, mq.brokerName, mq.queueId) == (queue.topic, queue.group, queue.id):
                 return offsets.consumerOffset > message.offset
+            if mq.brokerName == LOGICAL_GROUP != queue.group:
+                return None  # found by id or key, it has the numbers of its physical queue
         return False
 
     async def consume_directly(self, group: str, client_id: str, message: Received) -> ConsumeDirectlyResult:
         ext = {"consumerGroup": group, "clientId": client_id, "msgId": message.offset_id, "topic": message.queue.topic}
         command = Command(code=RequestCode.CONSUME_MESSAGE_DIRECTLY, ext=ext)
-        answer = await self._instance.call_once(message.queue.group, command)
+        answer = await self._instance.call_once(await self._instance.routes.find_home(message.queue), command)
         if answer.code != ResponseCode.SUCCESS:
             raise refusal(answer, message.queue.group)
         return ConsumeDirectlyResult.from_json(answer.body)
@@ -241,7 +244,7 @@ class Moving:
         self, group: str, topic: str, to: Position, *, queue: Queue | None, force: bool
     ) -> Mapping[Queue, int]:
         header = _header(group, topic, to, queue, force)
-        groups = [queue.group] if queue is not None else await self._groups(topic)
+        groups = [await self._instance.routes.find_home(queue)] if queue is not None else await self._groups(topic)
         found: dict[Queue, int] = {}
         failure: TrimqError | None = None
         for name in groups:
@@ -412,7 +415,8 @@ class Admin:
                 continue
             route = await self._instance.namesrv.route(name)
             if route is not None:
-                found.append(Topic(name, {group.name: group.write_queues for group in route.groups}))
+                counts = Counter(route.homes) or {group.name: group.write_queues for group in route.groups}
+                found.append(Topic(name, dict(counts)))
         return found
 
     async def route(self, topic: str) -> Route:

@@ -16,7 +16,6 @@ Letting go commits first, then gives the lock back, so that the next owner begin
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -69,7 +68,7 @@ class QueueLocks:
 
     async def take(self, queues: Collection[Queue]) -> tuple[Queue, ...]:
         """Lock queues; returns those that we hold now. Those of a group that cannot be asked stay as they were."""
-        for group, some in _by_group(queues).items():
+        for group, some in self._api.by_home(queues).items():
             try:
                 with anyio.fail_after(LOCK_CALL_S):
                     locked = await self._api.lock(self._group, group, some)
@@ -106,18 +105,11 @@ class QueueLocks:
     async def give_back(self, queues: Iterable[Queue]) -> None:
         """Unlock; a lock that cannot be given back now runs out by itself."""
         held = [queue for queue in queues if self._held.pop(queue, None) is not None]
-        for group, some in _by_group(held).items():
+        for group, some in self._api.by_home(held).items():
             try:
                 await self._api.unlock(self._group, group, some)
             except TrimqError as error:
                 log.info("queues not unlocked", extra={"group": group, "error": error})
-
-
-def _by_group(queues: Iterable[Queue]) -> dict[str, list[Queue]]:
-    groups: dict[str, list[Queue]] = defaultdict(list)
-    for queue in sorted(queues):
-        groups[queue.group].append(queue)
-    return groups
 
 
 def allocate(strategy: Strategy, queues: Iterable[Queue], members: Iterable[str], me: str) -> Sequence[Queue]:

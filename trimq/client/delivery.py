@@ -197,7 +197,7 @@ class Retries:
     async def hand_back(self, message: Received, level: int) -> None:
         """To its replica group: `level` 0 by attempts, above 0 that delay level, `DEAD_LETTER` never again."""
         await self._api.send_back(
-            message.queue.group,
+            message.queue,
             self._group,
             message.position,
             level=level,

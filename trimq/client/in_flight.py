@@ -15,12 +15,14 @@ import anyio.abc
 
 from trimq.client.batcher import GivenUp, Slot, Stored
 from trimq.client.connection import Instance
+from trimq.client.model import Queue
 from trimq.client.options import ProducerOptions
 from trimq.client.partitioner import Spreads
 from trimq.client.sender import LaneDriver, forget_queue
 from trimq.client.timing import EventLoop
 from trimq.client.tracing import Tracer
 from trimq.errors import NotStored, SendUnknown, TrimqError
+from trimq.message.names import LOGICAL_GROUP
 
 __all__ = ["InHand"]
 
@@ -47,7 +49,8 @@ class InHand:
         self._pid = f"{instance.rng.getrandbits(64):016x}" if options.idempotent else None
         """The producer's id, by which brokers know what they have stored of it."""
         self._tracer = tracer
-        self._drivers: dict[str, LaneDriver] = {}
+        self._drivers: dict[str | Queue, LaneDriver] = {}
+        """By replica group. A logical queue has a lane of its own, which follows it from group to group."""
         self._entered = 0
         self._bytes_entered = 0
         self._lobby: deque[tuple[Slot, ...]] = deque()
@@ -93,7 +96,7 @@ class InHand:
         queue = unit[0].queue
         if not unit[0].pinned and (spread := self.spreads.known.get(queue.topic)) is not None:
             queue = self.spreads.take(spread, len(unit), self._entered)
-        driver = self._drivers.get(queue.group) or self._open_driver(queue.group)
+        driver = self._drivers.get(queue.group) or self._driver(queue)
         for slot in unit:
             slot.queue = queue
             slot.entered = True
@@ -116,20 +119,26 @@ class InHand:
 
     # Lanes
 
-    def _is_healthy(self, group: str) -> bool:
-        driver = self._drivers.get(group)
+    def _is_healthy(self, queue: Queue) -> bool:
+        driver = self._drivers.get(queue.group) or self._drivers.get(queue)
         return driver is None or driver.healthy
 
-    def _is_quick(self, group: str) -> bool:
-        driver = self._drivers.get(group)
+    def _is_quick(self, queue: Queue) -> bool:
+        driver = self._drivers.get(queue.group) or self._drivers.get(queue)
         return driver is None or (driver.healthy and driver.quick)
 
-    def _open_driver(self, group: str) -> LaneDriver:
-        driver = self._drivers[group] = LaneDriver(
+    def _driver(self, queue: Queue) -> LaneDriver:
+        """Of a logical queue, or of a replica group that has none yet."""
+        if (driver := self._drivers.get(queue)) is not None:
+            return driver
+        logical = queue if queue.group == LOGICAL_GROUP else None
+        pid = f"{self._instance.rng.getrandbits(64):016x}" if logical and self._pid else self._pid
+        driver = self._drivers[logical or queue.group] = LaneDriver(
             self._instance,
-            group,
+            self._instance.routes.home(queue),
+            logical=logical,
             producer_group=self._options.group,
-            pid=self._pid,
+            pid=pid,
             batching=self._options.auto_batch,
             moved_on=self.spreads.moved_on,
             rehome=self._rehome,
@@ -147,11 +156,11 @@ class InHand:
             if spread is None:
                 driver.lane.put(slot)
                 continue
-            if not self._is_healthy(spread.current.group) and not self.spreads.advance(spread):
+            if not self._is_healthy(spread.current) and not self.spreads.advance(spread):
                 driver.lane.put(slot)
                 continue
             slot.queue = self.spreads.take(spread, 1, self._entered)
-            other = self._drivers.get(slot.queue.group) or self._open_driver(slot.queue.group)
+            other = self._drivers.get(slot.queue.group) or self._driver(slot.queue)
             other.lane.put(slot)
             other.wake()
             moved = True
@@ -168,7 +177,7 @@ class InHand:
                 slot.settle(error)
                 continue
             slot.queue = other
-            driver = self._drivers.get(other.group) or self._open_driver(other.group)
+            driver = self._drivers.get(other.group) or self._driver(other)
             driver.lane.put(slot)
             driver.wake()
 
@@ -226,7 +235,7 @@ class InHand:
         if slot.outcome is not None:
             return
         known = GivenUp.NOT_STORED
-        driver = self._drivers.get(slot.queue.group)
+        driver = self._drivers.get(slot.queue.group) or self._drivers.get(slot.queue)
         if driver is not None and slot.entered:
             known = driver.lane.give_up(slot)
             driver.wake()

@@ -110,12 +110,14 @@ class Spread:
 class Spreads:
     """The spreads of one producer, by topic: opened by the first send, renewed with the routes."""
 
-    def __init__(self, instance: Instance, is_healthy: Callable[[str], bool], is_quick: Callable[[str], bool]) -> None:
+    def __init__(
+        self, instance: Instance, is_healthy: Callable[[Queue], bool], is_quick: Callable[[Queue], bool]
+    ) -> None:
         self._instance = instance
         self._is_quick = is_quick
-        """Of a replica group: whether it is healthy and has answered promptly."""
+        """Of a queue's lane: whether it is healthy and has answered promptly."""
         self._is_healthy = is_healthy
-        """Of a replica group: whether what is sent there goes through, as far as we know."""
+        """Of a queue's lane: whether what is sent there goes through, as far as we know."""
         self.known: dict[str, Spread] = {}
 
     async def find(self, topic: str) -> Spread:
@@ -183,15 +185,15 @@ class Spreads:
 
     def advance(self, spread: Spread) -> bool:
         """To the next queue whose group is not in trouble, a quick one if possible; returns whether there is one."""
-        if any(self._is_quick(spread.advance().group) for _ in spread.queues):
+        if any(self._is_quick(spread.advance()) for _ in spread.queues):
             return True
-        return any(self._is_healthy(spread.advance().group) for _ in spread.queues)
+        return any(self._is_healthy(spread.advance()) for _ in spread.queues)
 
     def outside(self, topic: str, groups: Collection[str]) -> Queue | None:
         """A queue in another replica group than these, in one that is not in trouble if there is one."""
         spread = self.known.get(topic)
         queues = [queue for queue in spread.queues if queue.group not in groups] if spread is not None else []
-        queues = [queue for queue in queues if self._is_healthy(queue.group)] or queues
+        queues = [queue for queue in queues if self._is_healthy(queue)] or queues
         return queues[spread.index % len(queues)] if spread is not None and queues else None
 
     def route_changed(self, topic: str) -> None:

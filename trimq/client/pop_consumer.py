@@ -301,7 +301,9 @@ class PopConsumer:
         """Find the topics, have a missing one created where that is allowed. Raises `NoRoute`, `BadRequest`."""
         for topic, wanted in self._options.topics.items():
             self._instance.routes.want(topic)
-            await self._broker.find_topic(self.group, topic, wanted)
+            route = await self._broker.find_topic(self.group, topic, wanted)
+            if route is not None and route.homes:
+                raise BadRequest(f"{topic!r} has logical queues, which cannot be popped", advice="subscribe to it")
 
     async def _join(self) -> None:
         """Make the group known and ask from now on."""

@@ -34,6 +34,7 @@ from trimq.client.timing import bounded_deadline, deadline_for
 from trimq.client.tracing import TRACE_GROUP
 from trimq.client.transactions import Checks, Transaction
 from trimq.errors import BadRequest, NoRoute, TrimqError
+from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
 
@@ -202,6 +203,8 @@ class Producer:
         sent_to = next((message._sent_to for message in messages if message._sent_to is not None), None)
         first = sent_to or (await self._spreads.find(messages[0].topic)).choose(messages[0])
         deadline, bounded = bounded_deadline(self._instance.default_timeout)
+        if first.group == LOGICAL_GROUP:
+            raise BadRequest(f"{first.topic!r} has logical queues, which take no atomic sends", advice="use send_batch")
         together = Queue("", first.group, 0)
         slots: list[Slot] = []
         for each, message in zip(outgoing, messages, strict=True):
@@ -222,7 +225,7 @@ class Producer:
         fields = send_fields(queue, [outgoing], self.group, self._instance.clock.wall_ms())
         command = Command(code=RequestCode.SEND_MESSAGE_V2, ext=fields, body=outgoing.body)
         with anyio.CancelScope(deadline=deadline_for(self._instance.default_timeout)):
-            for addr in self._instance.targets(queue.group):
+            for addr in self._instance.targets(await self._instance.routes.find_home(queue)):
                 await self._instance.links.get(addr)
                 await self._instance.remoting.oneway(addr, command)
                 return

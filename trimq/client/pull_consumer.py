@@ -117,7 +117,8 @@ class PullConsumer:
         """As `read`, but the messages stay the records that the broker keeps: for copies of them."""
         await self._instance.routes.route(queue.topic)
         at = await self._api.offset_of(queue, offset)
-        addresses = [replica] if replica else self._instance.routes.group(queue.group).targets(replicas=True)
+        routes = self._instance.routes
+        addresses = [replica] if replica else routes.group(await routes.find_home(queue)).targets(replicas=True)
         failure: Disconnected | None = None
         for addr in addresses:
             try:
@@ -429,9 +430,9 @@ async def _narrowed(api: BrokerApi, queues: Sequence[Queue], wanted: Filter, key
     if key is None:
         return wanted
     narrow = keyed(wanted, key)
-    for queue in {queue.group: queue for queue in queues}.values():
+    for group, (queue, *_) in api.by_home(queues).items():
         try:
-            await api.check_filter(ANONYMOUS, queue.group, queue.topic, narrow)
+            await api.check_filter(ANONYMOUS, group, queue.topic, narrow)
         except BadRequest:
             if isinstance(wanted, Tag):
                 return wanted

@@ -300,7 +300,7 @@ class Reader:
                     self._replica += 1
                     self._suggested = LEADER_ID
                     await anyio.sleep(backoff.next_s())
-                    await self._instance.routes.find_leader(self.queue.group)
+                    await self._instance.routes.find_leader(self.queue.group, self.queue.topic)
                 except TrimqError as error:
                     log.info("pull refused", extra={"queue": str(self.queue), "error": error})
                     self._replica = 0
@@ -350,7 +350,7 @@ class Reader:
             self._sink.arrived(holding, messages)
 
     def _address(self) -> str:
-        view = self._instance.routes.group(self.queue.group)
+        view = self._instance.routes.group(self._instance.routes.home(self.queue))
         suggested = view.addresses.get(self._suggested) if self._suggested != LEADER_ID else None
         if suggested is not None:
             return suggested

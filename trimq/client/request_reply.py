@@ -174,7 +174,7 @@ async def send_reply(
         properties=outgoing.properties,
         broker_name=request.queue.group,
     )
-    await _deliver(instance, request.queue.group, header, outgoing.body)
+    await _deliver(instance, instance.routes.home(request.queue), header, outgoing.body)
 
 
 _COPIED = (properties.CORRELATION_ID, properties.REPLY_TO_CLIENT, properties.TTL)
@@ -198,7 +198,7 @@ async def _deliver(instance: Instance, group: str, header: SendHeader, body: byt
 
 async def _cluster_of(instance: Instance, request: Received) -> str:
     route = await instance.routes.route(request.queue.topic)
-    group = route.group(request.queue.group)
+    group = route.group(instance.routes.home(request.queue))
     if group is None:
         raise TrimqError(f"the cluster of {request.queue.group} is not known")
     return group.cluster

@@ -26,7 +26,7 @@ from trimq.message.pop import (
     ANY_QUEUE,
     Handle,
 )
-from trimq.message.record import unpack_records
+from trimq.message.record import renumbered, unpack_records
 from trimq.remoting.client import Reply
 from trimq.wire.body.heartbeat import MQ, CheckClientRequest, ConsumerIdList, LockRequest, LockResponse, RawSubscription
 from trimq.wire.body.pop import Popped, ack_request, hidden, hide_request, read_popped
@@ -99,6 +99,7 @@ class BrokerApi:
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
+        self._home = instance.routes.find_home
 
     async def _ask(self, group: str, code: RequestCode, ext: dict[str, str], body: bytes = b"") -> Command:
         answer = await self._instance.call(group, Command(code=code, ext=ext, body=body))
@@ -132,7 +133,7 @@ class BrokerApi:
             bname=queue.group,
         )
         command = Command(code=RequestCode.QUERY_CONSUMER_OFFSET, ext=header.to_ext())
-        answer = await self._instance.call(queue.group, command, deadline=deadline)
+        answer = await self._instance.call(await self._home(queue), command, deadline=deadline)
         if answer.code == ResponseCode.QUERY_NOT_FOUND:
             return Standing(None, answer.ext.get("provisional") == "true")
         if answer.code != ResponseCode.SUCCESS:
@@ -143,25 +144,27 @@ class BrokerApi:
     async def commit(self, consumer_group: str, queue: Queue, offset: int, *, set_back: bool = False) -> None:
         """Set the consumer group's offset; returns when it is durable. `set_back`: also to a lower value (a seek)."""
         await self._ask(
-            queue.group, RequestCode.UPDATE_CONSUMER_OFFSET, commit_ext(consumer_group, queue, offset, set_back)
+            await self._home(queue),
+            RequestCode.UPDATE_CONSUMER_OFFSET,
+            commit_ext(consumer_group, queue, offset, set_back),
         )
 
     async def end_offset(self, queue: Queue) -> int:
         """One past the newest message."""
         header = GetMaxOffsetHeader(topic=queue.topic, queue_id=queue.id, bname=queue.group)
-        answer = await self._ask(queue.group, RequestCode.GET_MAX_OFFSET, header.to_ext())
+        answer = await self._ask(await self._home(queue), RequestCode.GET_MAX_OFFSET, header.to_ext())
         return OffsetResponse.from_ext(answer.ext).offset
 
     async def first_offset(self, queue: Queue) -> int:
         """The oldest message still kept."""
         header = GetMinOffsetHeader(topic=queue.topic, queue_id=queue.id, bname=queue.group)
-        answer = await self._ask(queue.group, RequestCode.GET_MIN_OFFSET, header.to_ext())
+        answer = await self._ask(await self._home(queue), RequestCode.GET_MIN_OFFSET, header.to_ext())
         return OffsetResponse.from_ext(answer.ext).offset
 
     async def offset_at(self, queue: Queue, when_ms: int) -> int:
         """The first message stored at or after a time; the end when there is none."""
         header = SearchOffsetHeader(topic=queue.topic, queue_id=queue.id, timestamp=when_ms, bname=queue.group)
-        answer = await self._ask(queue.group, RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, header.to_ext())
+        answer = await self._ask(await self._home(queue), RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, header.to_ext())
         offset = OffsetResponse.from_ext(answer.ext).offset
         if answer.version < VERSION_5 and await self._stored_before(queue, offset, when_ms):
             return offset + 1  # Apache's brokers before 5.0 give the message nearest to the time
@@ -180,7 +183,7 @@ class BrokerApi:
             bname=queue.group,
         )
         command = Command(code=RequestCode.PULL_MESSAGE, ext=header.to_ext())
-        answer = await self._instance.call(queue.group, command)
+        answer = await self._instance.call(await self._home(queue), command)
         if answer.code not in _PULL_ANSWERS:
             raise refusal(answer, queue.group)
         return answer.code == ResponseCode.SUCCESS and unpack_records(answer.body)[0].store_ms < when_ms
@@ -307,6 +310,13 @@ class BrokerApi:
             raise refusal(answer, group)
         return list(ConsumerIdList.from_json(answer.body).consumerIdList)
 
+    def by_home(self, queues: Iterable[Queue]) -> dict[str, list[Queue]]:
+        """Queues by the replica group to ask about them."""
+        groups: dict[str, list[Queue]] = {}
+        for queue in sorted(queues):
+            groups.setdefault(self._instance.routes.home(queue), []).append(queue)
+        return groups
+
     async def lock(self, consumer_group: str, group: str, queues: Collection[Queue]) -> frozenset[Queue]:
         """Lock queues of one replica group for ordered consumption; returns those that are ours now."""
         body = lock_body(self._instance.client_id, consumer_group, queues)
@@ -321,9 +331,10 @@ class BrokerApi:
         )
 
     async def send_back(
-        self, group: str, consumer_group: str, position: int, *, level: int, max_retries: int, id: str, topic: str
+        self, queue: Queue, consumer_group: str, position: int, *, level: int, max_retries: int, id: str, topic: str
     ) -> None:
         """Hand a message back for another delivery: `level` 0 by attempts, above 0 that delay level, below 0 never."""
+        group = await self._home(queue)
         header = SendBackHeader(
             offset=position,
             group=consumer_group,
@@ -390,7 +401,12 @@ class BrokerApi:
                 answer = await link.channel.invoke(Command(code=RequestCode.PULL_MESSAGE, ext=header.to_ext()))
         except TimeoutError as error:
             raise Disconnected(f"{addr} did not answer a pull within {hold_s + HOLD_MARGIN_S:g} s") from error
-        self._instance.note_leader(self._instance.routes.group(queue.group), answer)
+        routes = self._instance.routes
+        view = routes.group(routes.home(queue))
+        if view.name == queue.group or addr in view.all_addresses:
+            self._instance.note_leader(view, answer)
+        if "home" in answer.ext or answer.code == ResponseCode.NOT_LEADER_FOR_QUEUE:
+            routes.moved(queue.topic)
         if answer.code not in _PULL_ANSWERS:
             raise refusal(answer, addr)
         got = PullResponse.from_ext(answer.ext)
@@ -399,7 +415,7 @@ class BrokerApi:
             got.next_begin_offset,
             got.min_offset,
             got.max_offset,
-            bytes(answer.body),
+            renumbered(answer.body, queue.id, got.offset_delta) if got.offset_delta else bytes(answer.body),
             got.suggest_which_broker_id,
         )
 

@@ -29,6 +29,7 @@ import anyio
 from trimq.client.model import Queue
 from trimq.client.timing import Backoff
 from trimq.errors import BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError
+from trimq.message.names import LOGICAL_GROUP
 from trimq.message.tags import java_hash
 from trimq.remoting.client import SCHEMES, RemotingClient
 from trimq.typed_values import name_servers
@@ -86,6 +87,8 @@ class Route:
 
     topic: str
     groups: tuple[GroupRoute, ...]
+    homes: tuple[str, ...] = ()
+    """Of a topic with logical queues: the replica group to ask for each. Any group of the topic passes requests on."""
 
     def group(self, name: str) -> GroupRoute | None:
         return next((group for group in self.groups if group.name == name), None)
@@ -96,11 +99,13 @@ class Route:
             {group.name: (group.read_queues, group.write_queues, group.perm) for group in route.groups}
             for route in (self, other)
         )
-        return mine == its
+        return mine == its and self.homes == other.homes
 
     @property
     def read_queues(self) -> tuple[Queue, ...]:
         """All queues that may be read, sorted."""
+        if self.homes:
+            return self._logical(PERM_READ)
         return tuple(
             Queue(self.topic, group.name, number)
             for group in self.groups
@@ -111,12 +116,19 @@ class Route:
     @property
     def write_queues(self) -> tuple[Queue, ...]:
         """All queues that may be written, sorted: the list that order keys are mapped onto."""
+        if self.homes:
+            return self._logical(PERM_WRITE)
         return tuple(
             Queue(self.topic, group.name, number)
             for group in self.groups
             if group.perm & PERM_WRITE
             for number in range(group.write_queues)
         )
+
+    def _logical(self, perm: int) -> tuple[Queue, ...]:
+        """All or none: an order key keeps its queue whatever becomes of a group."""
+        allowed = any(group.perm & perm for group in self.groups)
+        return tuple(Queue(self.topic, LOGICAL_GROUP, number) for number in range(len(self.homes)) if allowed)
 
     def provisional(self, topic: str, queues: int) -> Route:
         """The route that `topic` will have once every group of this one created it with `queues` queues at most."""
@@ -155,7 +167,8 @@ def read_route(topic: str, data: TopicRouteData) -> Route:
                 queues.perm,
             )
         )
-    return Route(topic, tuple(groups))
+    homes, anyone = data.homes(), min(data.topicQueueMappingByBroker or ("",))
+    return Route(topic, tuple(groups), tuple(homes.get(number, anyone) for number in range(data.logical_queues)))
 
 
 def interleave(queues: Iterable[Queue]) -> list[Queue]:
@@ -276,7 +289,7 @@ class NameServers:
 
     async def route(self, topic: str) -> Route | None:
         """The route of a topic, None when no live broker has it. Raises `NoRoute` when no name server answers."""
-        header = GetRouteHeader(topic=topic, accept_standard_json_only=True)
+        header = GetRouteHeader(topic=topic, accept_standard_json_only=True, logical=True)
         answer = await self.ask(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header.to_ext()))
         if answer.code == ResponseCode.TOPIC_NOT_EXIST:
             return None
@@ -367,6 +380,17 @@ class Routes:
         if view is None:
             view = self._groups[name] = GroupView(name)
         return view
+
+    def home(self, queue: Queue) -> str:
+        """The replica group to ask about a queue, as last heard."""
+        route = self.known(queue.topic) if queue.group == LOGICAL_GROUP else None
+        return route.homes[queue.id % len(route.homes)] if route is not None and route.homes else queue.group
+
+    async def find_home(self, queue: Queue) -> str:
+        """The same for a queue whose topic may not be known yet. Raises `NoRoute`."""
+        if self.home(queue) == LOGICAL_GROUP:
+            await self.route(queue.topic)
+        return self.home(queue)
 
     async def route(self, topic: str) -> Route:
         """The route of a topic that exists, waiting a moment for one that was just created.
@@ -487,6 +511,12 @@ class Routes:
         if topic in self._wanted and topic not in self._young:
             self._ask_soon(topic, ROUTE_EXPECTED_S)
 
+    def moved(self, topic: str) -> None:
+        """A logical queue of a wanted topic is not where the route says: ask again at once."""
+        young = self._young.get(topic)
+        if topic in self._wanted and (young is None or young.pause > ROUTE_EXPECTED_S):
+            self._ask_soon(topic, ROUTE_EXPECTED_S)
+
     def unwant(self, topic: str) -> None:
         """Undo one `want`."""
         self._wanted[topic] -= 1
@@ -562,12 +592,12 @@ class Routes:
             if not known:
                 self._new_group()
 
-    async def find_leader(self, group: str) -> None:
+    async def find_leader(self, group: str, topic: str | None = None) -> None:
         """Ask the name server who leads a group by now. Says nothing when it does not answer.
 
         By the route of a topic that lies there; a group of which no topic is known (a young one) by the cluster table.
         """
-        topic = next((topic for topic, route in self._routes.items() if route.group(group)), None)
+        topic = topic or next((topic for topic, route in self._routes.items() if route.group(group)), None)
         try:
             if topic is not None:
                 await self.refresh(topic)

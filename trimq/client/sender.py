@@ -20,6 +20,9 @@ What an answer means stands in `_judge`. What is *not* an answer matters as much
   which parks or passes the requests on until a leader is there;
 - silence: a frozen leader keeps its connections, so the link is left when another replica leads by now, and after
   `SILENT_S` it counts as dead.
+
+The lane of a logical queue stays with one piece of it, which its requests name, until that piece's group says that the
+oldest unsettled request is not stored and never will be. So whatever is in doubt is settled where it may be stored.
 """
 
 from __future__ import annotations
@@ -122,7 +125,11 @@ class LaneDriver:
         rehome: Callable[[LaneDriver, list[Slot]], None],
         refused_here: Callable[[list[Slot], TrimqError], None],
         loop: EventLoop,
+        logical: Queue | None = None,
     ) -> None:
+        self._logical = logical
+        self._generation = -1
+        """Of the logical queue's piece that may store our requests; -1: none may, its group is asked which is open."""
         self.group = group
         self.lane = Lane(group, sequenced=pid is not None, batching=batching)
         self.healthy = True
@@ -261,6 +268,8 @@ class LaneDriver:
 
     async def _connect(self) -> None:
         """Find a replica that may take our requests. Leaves no link when there is none yet: then `run` comes back."""
+        if self._logical is not None and (not self.healthy or not self._view.addresses):
+            await self._follow_route(self._logical)
         targets = [addr for addr in self._instance.targets(self.group) if addr not in self._avoid]
         if not targets or self._hops >= HOPS_MAX:
             self._hops = 0
@@ -287,6 +296,22 @@ class LaneDriver:
             self.lane.sequenced = self._pid is not None and link.ours
         self._link = link
         self._heard = anyio.current_time()
+
+    async def _follow_route(self, queue: Queue) -> None:
+        """The group of a logical queue does not serve, and may be gone: leave it, if nothing is in doubt there."""
+        routes = self._instance.routes
+        with anyio.move_on_after(ATTEMPT_S):
+            await routes.find_leader(self.group, queue.topic)
+        free = self._generation < 0 or all(request.certain for request in self.lane.unsettled)
+        if free and routes.home(queue) != self.group:
+            self._go_to(routes.home(queue), -1)
+
+    def _go_to(self, group: str, generation: int) -> None:
+        self._generation = generation
+        if group != self.group:
+            self.group, self._view = group, self._instance.routes.group(group)
+            self._link, self._changing = None, False
+            self._avoid.clear()
 
     # Transmitting
 
@@ -334,6 +359,8 @@ class LaneDriver:
             ext = atomic_fields(request.queue.group, self._producer_group, now_ms)
         else:
             ext = send_fields(request.queue, messages, self._producer_group, now_ms)
+        if self._logical is not None:
+            ext["generation"] = str(self._generation)
         if self.lane.sequenced and self._pid is not None:
             ext["pid"] = self._pid
             ext["pe"] = "0"
@@ -368,7 +395,8 @@ class LaneDriver:
             self._wake.set()
 
     def _judge(self, link: Link, request: Request, answer: Command) -> None:
-        news = self._instance.note_leader(self._view, answer)
+        of_this_group = self._logical is None or link is self._link
+        news = of_this_group and self._instance.note_leader(self._view, answer)
         if news and self._view.leader is not None:
             self._avoid.discard(self._view.leader)
         code = answer.code
@@ -378,6 +406,8 @@ class LaneDriver:
             self._again(link, request, answer, certain=True, at_once=news or code == ResponseCode.OUT_OF_SEQUENCE)
         elif code == ResponseCode.OUTCOME_UNKNOWN:
             self._again(link, request, answer, certain=False, at_once=news)
+        elif code == ResponseCode.NOT_LEADER_FOR_QUEUE:
+            self._moved(link, request, answer)
         elif code in _REFUSED_FOR_GOOD:
             reason = answer.remark or str(answer.code)
             self._refuse(link, request, BadRequest(f"the broker refuses the message: {reason}"))
@@ -403,7 +433,7 @@ class LaneDriver:
         ext = answer.ext
         first = int(ext.get("queueOffset", -1))
         queue = request.queue
-        self._instance.routes.stored(queue.topic, queue.group)
+        self._instance.routes.stored(queue.topic, self.group)
         number = int(ext.get("queueId", queue.id))
         if number != queue.id:
             queue = Queue(queue.topic, queue.group, number)
@@ -434,6 +464,18 @@ class LaneDriver:
             queue = Queue(slot.target.topic, slot.target.group, number)
             status = SendStatus(answer.code)
             slot.settle(Stored(queue, offset, status, duplicate, at, (offset_id,), link.addr))
+
+    def _moved(self, link: Link, request: Request, answer: Command) -> None:
+        """The piece that this transmission named has not stored it, and is not open."""
+        ext = answer.ext
+        if "home" not in ext:  # Apache's brokers leave the rest to the route
+            self._again(link, request, answer, certain=True, at_once=False)
+            return
+        self.lane.refused(request, certain=True)
+        if not request.settled and self._link is link and ext["refused"] == str(self._generation):
+            if request is self.lane.unsettled[0]:
+                self._go_to(ext["home"], int(ext["generation"]))
+            self._restart()
 
     def _again(self, link: Link, request: Request, answer: Command, *, certain: bool, at_once: bool) -> None:
         """This transmission did not succeed: begin again, from the oldest unsettled request."""

@@ -150,7 +150,8 @@ class Pages:
     async def _reader(self, group: str, topic: str) -> dict[str, object]:
         parts = await self._progress(group, topic)
         people, _ = await self._desk.people(group)
-        rate, _ = await self._counted("GROUP_GET_NUMS", f"{topic}@{group}", {queue.group for queue in parts})
+        homes = {await self._desk.client.instance.routes.find_home(queue) for queue in parts}
+        rate, _ = await self._counted("GROUP_GET_NUMS", f"{topic}@{group}", homes)
         return {
             "group": group,
             "behind": sum(each["behind"] for each in parts.values()),

@@ -18,8 +18,8 @@ from typing import Final
 
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import NODE, Asked, Client, Exchange, Steps
-from trimq.grpc.status import OK, status_of
-from trimq.message.names import DEFAULT_TOPIC
+from trimq.grpc.status import OK, Code, status_of
+from trimq.message.names import DEFAULT_TOPIC, LOGICAL_GROUP
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -78,6 +78,9 @@ class Routing:
         if answer.code != ResponseCode.SUCCESS:
             return pb.QueryRouteResponse(status=status_of(answer))
         route = TopicRouteData.from_json(answer.body)
+        if any(each.brokerName == LOGICAL_GROUP for each in route.queueDatas):
+            why = f"{topic} has logical queues, which gRPC clients cannot use: use a remoting client, or a plain topic"
+            return pb.QueryRouteResponse(status=pb.Status(code=Code.BAD_REQUEST, message=why))
         brokers = {
             each.brokerName: pb.Broker(
                 name=each.brokerName, id=0, endpoints=self._endpoints(exchange.client, each.brokerAddrs)

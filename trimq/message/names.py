@@ -14,6 +14,7 @@ from trimq.errors import BadName
 __all__ = [
     "DEFAULT_TOPIC",
     "DLQ_PREFIX",
+    "LOGICAL_GROUP",
     "MAX_GROUP_BYTES",
     "MAX_TOPIC_BYTES",
     "RESERVED_TOPICS",
@@ -23,6 +24,7 @@ __all__ = [
     "check_topic",
     "dlq_topic",
     "group_of_retry",
+    "holds_work",
     "is_derived",
     "is_reserved",
     "is_system_group",
@@ -31,6 +33,8 @@ __all__ = [
     "retry_topic",
 ]
 
+LOGICAL_GROUP: Final = "__syslo__global__"
+"""Stands for the replica group in the name of a logical queue, wherever that is at the moment."""
 RETRY_PREFIX: Final = "%RETRY%"
 DLQ_PREFIX: Final = "%DLQ%"
 DEFAULT_TOPIC: Final = "TBW102"
@@ -130,3 +134,8 @@ def dlq_topic(group: str) -> str:
 def group_of_retry(topic: str) -> str | None:
     """The consumer group of a retry topic, or None for any other topic."""
     return topic[len(RETRY_PREFIX) :] if topic.startswith(RETRY_PREFIX) else None
+
+
+def holds_work(topic: str, cluster: str, broker_name: str) -> bool:
+    """Whether an application waits for this topic's messages: its own topics, their retries and dead letters."""
+    return not (is_system_topic(topic) or is_reserved(topic) or topic in (cluster, broker_name, reply_topic(cluster)))

@@ -46,6 +46,7 @@ __all__ = [
     "pack_record",
     "properties_of",
     "record_size",
+    "renumbered",
     "unpack_record",
     "unpack_records",
     "with_store_host",
@@ -74,6 +75,8 @@ _ANY_HOSTS: Final = {
 }
 _HEAD: Final = Layout(">II4xi4xqqi8x8xq8xi8xI")
 """For dispatch: size, magic, queue id, queue offset, position, sysFlag, store time, reconsume times, body size."""
+_PLACE: Final = Layout(">iiq")
+"""From byte 12 on: queue id, flag, queue offset."""
 _U16: Final = Layout(">H")
 _I32: Final = Layout(">i")
 _BYTE: Final = tuple(bytes((n,)) for n in range(128))
@@ -365,3 +368,17 @@ def _unusual_head(data: bytes | memoryview, at: int) -> RecordHead:
         record.topic,
         record.properties,
     )
+
+
+def renumbered(records: bytes, queue_id: int, start: int) -> bytes:
+    """Records of a physical queue as those of a logical one, in which their queue begins at offset `start`."""
+    changed = bytearray(records)
+    at = 0
+    while at < len(records):
+        size = int.from_bytes(records[at : at + 4], "big")
+        if not MIN_RECORD_BYTES <= size <= len(records) - at:
+            raise RecordError(f"a record of {size} bytes at byte {at} of {len(records)}")
+        _, flag, offset = _PLACE.unpack_from(records, at + 12)
+        _PLACE.pack_into(changed, at + 12, queue_id, flag, start + offset)
+        at += size
+    return bytes(changed)

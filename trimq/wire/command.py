@@ -19,7 +19,7 @@ import msgspec
 
 from trimq.errors import BadRequest, ProtocolError
 from trimq.wire import header_binary, header_cbor, header_json
-from trimq.wire.codes import VERSION, LanguageCode, SerializeType
+from trimq.wire.codes import VERSION, VERSION_5, LanguageCode, SerializeType
 from trimq.wire.frame import MAX_FRAME_BYTES
 
 __all__ = [
@@ -69,6 +69,11 @@ class Command(msgspec.Struct, gc=False, kw_only=True):
     @property
     def is_response(self) -> bool:
         return self.flag & FLAG_RESPONSE != 0
+
+    @property
+    def is_of_java_5(self) -> bool:
+        """Of RocketMQ's clients and tools only these know logical queues."""
+        return self.language == LanguageCode.JAVA and self.version >= VERSION_5
 
     @property
     def is_oneway(self) -> bool:

@@ -17,7 +17,7 @@ from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupDel, key_of, queue_of, tid_of
 from broker.metadata.topics import TopicInfo
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
-from broker.server.request import Refused, Request, client_of
+from broker.server.request import IsLogical, Refused, Request, client_of
 from trimq.errors import BadName, ProtocolError
 from trimq.message import names
 from trimq.wire.body.base import Body, decode_body
@@ -196,6 +196,8 @@ class OffsetAdmin(Feature):
                 f"Consumer not online, so can not reset offset, Group: {group.name} Topic: {info.name}:"
                 " set the offsets instead (15), or set useServerSideResetOffset=true",
             )
+        if info.name in self._state.topics.logical:
+            raise IsLogical
         if header.queue_id >= info.read_queues:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,

@@ -13,10 +13,10 @@ from broker.features.feature import Feature, ReplicaContext
 from broker.features.offsets import OffsetCommits
 from broker.features.statistics import Statistics
 from broker.metadata.groups import GroupInfo
-from broker.metadata.ops import key_of, tid_of
+from broker.metadata.ops import LogicalTopicPut, key_of, tid_of
 from broker.metadata.topics import TopicInfo
 from broker.server.request import Refused, Request
-from trimq.message.names import retry_topic
+from trimq.message.names import LOGICAL_GROUP, retry_topic
 from trimq.message.pop import pop_retry_topic
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.heartbeat import MQ, SubscriptionData
@@ -54,7 +54,7 @@ class ProgressAdmin(Feature):
         lookups = iter(range(TIMES_MAX))
         table: dict[MQ, OffsetWrapper] = {}
         for info in [each for each in asked if each is not None] if asked else self._read_by(group):
-            table |= await self._queues(group, info, lookups)
+            table |= await self._queues(group, info, lookups, physical=request.command.is_of_java_5)
         tps = sum(self._statistics.finished_per_s(topic, group.name) for topic in {queue.topic for queue in table})
         return request.success(body=ConsumeStats(consumeTps=tps, offsetTable=table).to_json())
 
@@ -71,11 +71,15 @@ class ProgressAdmin(Feature):
                 found[group.name] = listed
         return request.success(body=consume_stats_list(self._config.broker_name, found))
 
-    async def _queues(self, group: GroupInfo, info: TopicInfo, lookups: Iterator[int]) -> dict[MQ, OffsetWrapper]:
+    async def _queues(
+        self, group: GroupInfo, info: TopicInfo, lookups: Iterator[int], *, physical: bool = False
+    ) -> dict[MQ, OffsetWrapper]:
         """How far a group is in each queue of a topic; `lookups` runs out when no more times are to be looked up.
 
         What retention deleted is not to be consumed any more: a group goes on at the first message that is left.
         """
+        if isinstance(info, LogicalTopicPut):
+            return await self._logical_queues(group, info, lookups, physical=physical)
         offsets = self._state.offsets.of_group(group.gid)
         table: dict[MQ, OffsetWrapper] = {}
         for queue in range(info.read_queues):
@@ -90,6 +94,25 @@ class ProgressAdmin(Feature):
                 consumerOffset=consumed,
                 lastTimestamp=stamp,
                 pullOffset=max(consumed, self._commits.pulled_to(group.name, info.name, queue)),
+            )
+        return table
+
+    async def _logical_queues(
+        self, group: GroupInfo, info: LogicalTopicPut, lookups: Iterator[int], *, physical: bool
+    ) -> dict[MQ, OffsetWrapper]:
+        """The same for the logical queues at home here. `physical`: names and ends are left to Java's tools."""
+        table: dict[MQ, OffsetWrapper] = {}
+        for queue, chain in info.mapping.at_home.items():
+            consumed = max(self._state.offsets.get(group.gid, key_of(info.tid, queue)) or 0, chain[0].start)
+            piece = next((piece for piece in reversed(chain) if 0 <= piece.start < consumed), None)
+            stamp = 0
+            if piece is not None and piece.group == info.mapping.group and next(lookups, None) is not None:
+                stamp = await self._store.store_time(key_of(info.tid, piece.queue), consumed - 1 - piece.start)
+            mq, end = self._mq(info, chain[-1].queue), self._store.queues.next_offset(info.open_key(queue))
+            if not physical:
+                mq, end = MQ(brokerName=LOGICAL_GROUP, queueId=queue, topic=info.name), info.mapping.end(queue, end)
+            table[mq] = OffsetWrapper(
+                brokerOffset=end, consumerOffset=consumed, lastTimestamp=stamp, pullOffset=consumed
             )
         return table
 
@@ -178,4 +201,6 @@ class ProgressAdmin(Feature):
         info = self._state.topics.get(name.encode())
         if info is None:
             raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"No topic in this broker. topic: {name}: create it first")
+        if isinstance(info, LogicalTopicPut):
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"{name} has logical queues: ask for consumerProgress")
         return info

@@ -72,6 +72,8 @@ class MasterSlaveAdmin(Feature):
     async def set_strategy(self, request: Request) -> bytes:
         """Code 9005, at the ready leader: answered when the move is committed."""
         header = SetStrategyHeader.from_ext(request.ext)
+        if header.strategy != "raft" and (topic := min(self._state.topics.logical, default="")):
+            raise Refused(ResponseCode.ILLEGAL_OPERATION, f"topic {topic} has logical queues, which need Raft")
         try:
             index = await self._replicated(header.group).set_strategy(header.strategy, required=header.required)
         except MoveRefused as error:

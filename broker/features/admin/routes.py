@@ -18,6 +18,7 @@ from broker.features.admin.accounts import AccountAdmin
 from broker.features.admin.broker import BrokerAdmin, Inspection, Upkeep
 from broker.features.admin.clients import ClientAdmin
 from broker.features.admin.groups import GroupAdmin, OffsetAdmin
+from broker.features.admin.moves import Moves
 from broker.features.admin.progress import ProgressAdmin
 from broker.features.admin.replication import MasterSlaveAdmin, ReplicationAdmin
 from broker.features.admin.topics import TopicAdmin
@@ -56,6 +57,7 @@ class Administration:
     """Everything that serves operators in one replica."""
 
     topics: TopicAdmin
+    moves: Moves
     retention: TopicRetention
     groups: GroupAdmin
     progress: ProgressAdmin
@@ -90,6 +92,12 @@ def admin_routes(serving: Administration, lane: Lane, allowed: Sequence[str]) ->
         Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER: slow(topics.system_topics, lane, right=LOGIN),
         Code.GET_TOPIC_STATS_INFO: slow(topics.statistics, lane, leader, right=SEE_TOPIC),
         Code.QUERY_TOPIC_CONSUME_BY_WHO: slow(topics.consumed_by, lane, leader, right=SEE_TOPIC),
+        # logical queues
+        Code.UPDATE_AND_CREATE_STATIC_TOPIC: slow(serving.moves.put, lane, leader),
+        Code.MOVE_QUEUES: slow(serving.moves.move, lane, leader),
+        Code.HAND_OVER_QUEUES: slow(serving.moves.take_over, lane, leader),
+        Code.RELEASE_PIECES: slow(local(serving.moves.release), lane, leader),
+        Code.LIST_LEFTOVERS: slow(serving.moves.leftovers, lane, leader, right=LOOK),
         # consumer groups
         Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: slow(groups.put, lane, leader),
         Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: slow(groups.put_many, lane, leader),

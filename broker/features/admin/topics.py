@@ -12,18 +12,20 @@ import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
+import msgspec
+
 from broker.auth.accounts import TOPIC
-from broker.features.admin.wire_forms import data_version, topic_config
+from broker.features.admin.wire_forms import data_version, mapping_detail, mapping_infos, topic_config
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.retention import Limits, TopicRetention
 from broker.log.metadata_ops import create_topic
-from broker.metadata.ops import ConfigPut, Op, TopicDel, key_of
+from broker.metadata.ops import ConfigPut, LogicalTopicPut, Op, TopicDel, key_of
 from broker.metadata.topics import TopicInfo
 from broker.server.request import Refused, Request, require_local
 from trimq.errors import BadName, ProtocolError
 from trimq.message import names
 from trimq.typed_values import ConfigError
-from trimq.wire.body.base import decode_body, encode_body
+from trimq.wire.body.base import UNSET, decode_body, encode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import TopicList
 from trimq.wire.body.stats import TopicOffset, TopicStatsTable
@@ -64,7 +66,7 @@ class TopicAdmin(Feature):
     async def create(self, request: Request) -> bytes:
         """Code 17. Answered when the topic is applied and the name servers know it (or do not answer in a second)."""
         header = CreateTopicHeader.from_ext(request.ext)
-        _check_new(header)
+        _check_new(header, least=0 if header.topic in self._state.topics.logical else 1)
         await self._check_limits(request, header)
         name = header.topic.encode()
         known = self._intake.view.topic(name)
@@ -140,6 +142,8 @@ class TopicAdmin(Feature):
     def _check_hides_nothing(self, header: CreateTopicHeader, known: TopicInfo | None) -> None:
         """Raise `Refused` when the change would make messages unreadable and the operator did not say `force`."""
         read, write = header.read_queue_nums, header.write_queue_nums
+        if isinstance(known, LogicalTopicPut):
+            return  # its queues cannot be changed this way
         if header.force or (known is not None and (known.read_queues, known.write_queues) == (read, write)):
             return
         if write > read:
@@ -150,7 +154,7 @@ class TopicAdmin(Feature):
             )
         if known is None or read >= known.read_queues:
             return
-        unread, groups = self._unread(known, range(read, known.read_queues))
+        unread, groups = self.unread(known, range(read, known.read_queues))
         if unread:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
@@ -159,14 +163,18 @@ class TopicAdmin(Feature):
                 f" the read queues when consumers have caught up; `trimq admin updateTopic --hide-unread` does it now",
             )
 
-    def _unread(self, info: TopicInfo, queues: range) -> tuple[int, str]:
-        """How many messages of these queues some consumer group has not read, and who that is."""
-        view, unread, behind = self._intake.view, 0, set()
-        groups = {
+    def readers(self, info: TopicInfo) -> dict[int, str]:
+        """The applications' consumer groups that have offsets in a topic, by id."""
+        return {
             gid: group.name
             for gid in self._state.offsets.groups_of_topic(info.tid)
             if (group := self._state.groups.by_id.get(gid)) is not None and not names.is_system_group(group.name)
         }
+
+    def unread(self, info: TopicInfo, queues: range) -> tuple[int, str]:
+        """How many messages of these queues some consumer group has not read, and who that is."""
+        view, unread, behind = self._intake.view, 0, set()
+        groups = self.readers(info)
         for queue in queues:
             key = key_of(info.tid, queue)
             first, end = self._store.queues.first_offset(key), view.next_offset(key)
@@ -191,7 +199,9 @@ class TopicAdmin(Feature):
         sees = self._access.sees
         table = {info.name: topic_config(info) for info in self._state.topics.all() if sees(request, TOPIC, info.name)}
         version = data_version(self._state, self._replicator)
-        return request.success(body=TopicConfigTable(dataVersion=version, topicConfigTable=table).to_json())
+        mappings = {name: each for name, each in mapping_infos(self._state).items() if name in table}
+        body = TopicConfigTable(dataVersion=version, topicConfigTable=table, topicQueueMappingInfoMap=mappings or UNSET)
+        return request.success(body=body.to_json())
 
     async def system_topics(self, request: Request) -> bytes:
         """Code 305."""
@@ -200,7 +210,11 @@ class TopicAdmin(Feature):
 
     async def one_topic(self, request: Request) -> bytes:
         """Code 351. Tools of 5.x ask for it before they read statistics."""
-        return request.success(body=topic_config(self._topic(request)).to_json())
+        info = self._topic(request)
+        config = topic_config(info)
+        if isinstance(info, LogicalTopicPut):
+            config = msgspec.structs.replace(config, mappingDetail=mapping_detail(info))
+        return request.success(body=config.to_json())
 
     async def statistics(self, request: Request) -> bytes:
         """Code 202: one row per queue, empty ones too, with all that was acknowledged: backups go by it."""
@@ -213,6 +227,8 @@ class TopicAdmin(Feature):
             stored = await self._store.store_time(key, end - 1) if end > low else 0
             mq = MQ(brokerName=self._config.broker_name, queueId=queue, topic=info.name)
             table[mq] = TopicOffset(lastUpdateTimestamp=stored, maxOffset=end, minOffset=low)
+        if isinstance(info, LogicalTopicPut) and not request.command.is_of_java_5:  # Java's tools convert by themselves
+            table = _as_logical(info, list(table.values()))
         return request.success(body=TopicStatsTable(offsetTable=table).to_json())
 
     async def consumed_by(self, request: Request) -> bytes:
@@ -241,7 +257,20 @@ class TopicAdmin(Feature):
         return info
 
 
-def _check_new(header: CreateTopicHeader) -> None:
+def _as_logical(info: LogicalTopicPut, physical: list[TopicOffset]) -> dict[MQ, TopicOffset]:
+    """The rows of the logical queues at home here. A piece in another group counts until all of it has expired."""
+    table: dict[MQ, TopicOffset] = {}
+    for queue, chain in info.mapping.at_home.items():
+        first, last = chain[0], physical[chain[-1].queue]
+        table[MQ(brokerName=names.LOGICAL_GROUP, queueId=queue, topic=info.name)] = TopicOffset(
+            lastUpdateTimestamp=last.lastUpdateTimestamp,
+            maxOffset=info.mapping.end(queue, last.maxOffset),
+            minOffset=first.start + (physical[first.queue].minOffset if first.group == info.mapping.group else 0),
+        )
+    return table
+
+
+def _check_new(header: CreateTopicHeader, least: int = 1) -> None:
     try:
         names.check_topic(header.topic)
     except BadName as error:
@@ -249,7 +278,7 @@ def _check_new(header: CreateTopicHeader) -> None:
     if names.is_reserved(header.topic):
         raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {header.topic} is reserved for the system")
     for what, count in (("readQueueNums", header.read_queue_nums), ("writeQueueNums", header.write_queue_nums)):
-        if not 0 < count <= QUEUES_MAX:
+        if not least <= count <= QUEUES_MAX:
             raise Refused(ResponseCode.INVALID_PARAMETER, f"{what} = {count}: allowed is 1 to {QUEUES_MAX}")
     if not 0 <= header.perm <= 7:
         raise Refused(ResponseCode.INVALID_PARAMETER, f"perm = {header.perm}: allowed is 2, 4 or 6")

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from broker.metadata.groups import KEYS, GroupInfo, settings_of
-from broker.metadata.ops import Scalar
+from broker.metadata.ops import LogicalTopicPut, Scalar
 from broker.metadata.state import GroupState
 from broker.metadata.topics import TopicInfo
 from broker.replication.base import Replicator
-from trimq.wire.body.route import DataVersion
+from trimq.wire.body.route import DataVersion, MappingDetail, MappingInfo, MappingItem
 from trimq.wire.body.topic_config import SubscriptionGroupConfig, TopicConfig
 
-__all__ = ["data_version", "group_config", "group_scalars", "topic_config"]
+__all__ = ["data_version", "group_config", "group_scalars", "mapping_detail", "mapping_infos", "topic_config"]
 
 
 def data_version(state: GroupState, replicator: Replicator, since: int | None = None) -> DataVersion:
@@ -32,6 +32,32 @@ def topic_config(info: TopicInfo) -> TopicConfig:
         topicName=info.name,
         topicSysFlag=info.sys_flag,
         writeQueueNums=info.write_queues,
+    )
+
+
+def mapping_infos(state: GroupState) -> dict[str, MappingInfo]:
+    """Which logical queues of each topic are at home here."""
+    return {
+        name: MappingInfo(
+            bname=info.mapping.group,
+            currIdMap={queue: chain[-1].queue for queue, chain in info.mapping.at_home.items()},
+            epoch=info.mapping.epoch,
+            topic=name,
+            totalQueues=info.mapping.total,
+        )
+        for name, info in state.topics.logical.items()
+    }
+
+
+def mapping_detail(info: LogicalTopicPut) -> MappingDetail:
+    """Their chains. Those of queues that have left are old, and would mislead tools."""
+    mapping = info.mapping
+    hosted = {
+        queue: [MappingItem(bname=p.group, gen=p.generation, logicOffset=p.start, queueId=p.queue) for p in chain]
+        for queue, chain in mapping.at_home.items()
+    }
+    return MappingDetail(
+        bname=mapping.group, epoch=mapping.epoch, hostedQueues=hosted, topic=info.name, totalQueues=mapping.total
     )
 
 

@@ -34,7 +34,7 @@ from broker.filter.selection import ALL, Selection
 from broker.log.admission import Intake
 from broker.log.leader_view import LeaderView
 from broker.metadata.groups import settings_of
-from broker.metadata.ops import key_of, queue_of, tid_of
+from broker.metadata.ops import LogicalTopicPut, key_of, queue_of, tid_of
 from broker.metadata.topics import TopicInfo
 from broker.replication.base import ReplyTo
 from broker.server.request import Refused
@@ -331,6 +331,11 @@ def topic_of(view: LeaderView, name: str) -> TopicInfo:
     if info is None:
         raise Refused(
             ResponseCode.TOPIC_NOT_EXIST, f"topic[{name}] not exist, apply first please! (or refresh the route)"
+        )
+    if isinstance(info, LogicalTopicPut):
+        raise Refused(
+            ResponseCode.NO_PERMISSION,
+            f"{name} has logical queues, which cannot be popped: use a push or pull consumer",
         )
     return info
 

@@ -11,6 +11,7 @@ from tests.sim.features.base import Feature
 from tests.sim.features.broadcast import Broadcast
 from tests.sim.features.delays import Delays
 from tests.sim.features.filters import Filters
+from tests.sim.features.moves import Moves
 from tests.sim.features.ordered import Ordered
 from tests.sim.features.requests import Requests
 from tests.sim.features.resets import Resets
@@ -34,6 +35,8 @@ KINDS: tuple[type[Feature], ...] = (
     Resets,
 )
 FEATURES = {kind.name: kind for kind in KINDS}
+_ALL = {**FEATURES, Moves.name: Moves}
+"""With what no plan draws, since it needs several groups: `python -m tests.sim --moves`."""
 STATES = tuple(state for kind in KINDS for state in kind.states)
 """What a campaign must reach."""
 RARE_STATES = tuple(state for kind in KINDS for state in kind.rare)
@@ -41,7 +44,7 @@ RARE_STATES = tuple(state for kind in KINDS for state in kind.rare)
 
 def settings_of(plan: Plan) -> dict[str, Any]:
     """What the brokers of a plan have besides: short times for what its features wait for."""
-    return {field: value for name in plan.features for field, value in FEATURES[name].broker.items()}
+    return {field: value for name in plan.features for field, value in _ALL[name].broker.items()}
 
 
 class Mix:
@@ -49,7 +52,7 @@ class Mix:
 
     def __init__(self, world: World, stack: AsyncExitStack) -> None:
         self.world = world
-        self.features = [FEATURES[name](world, stack) for name in world.plan.features]
+        self.features = [_ALL[name](world, stack) for name in world.plan.features]
 
     async def open(self) -> None:
         for feature in self.features:

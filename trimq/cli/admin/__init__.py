@@ -108,6 +108,7 @@ command = _Admin(
         "checkMsgSendRT": Entry("trimq.cli.admin.browse:send_time", "How long sends to a topic take."),
         "clusterRT": Entry("trimq.cli.admin.browse:cluster_time", "How long sends to each broker take."),
         "consumerGroupList": Entry("trimq.cli.admin.consumer:list_groups", "All consumer groups."),
+        "topic": Entry("trimq.cli.admin.spread:topic", "Logical queues: create, spread over replica groups, move."),
         "group": Entry("trimq.cli.admin.group:command", "Replica groups: members, leaders, new groups, strategy."),
         "dlq": Entry("trimq.cli.admin.dlq:dlq", "Dead letters: list, show, redrive, edit."),
         "timer": Entry("trimq.cli.admin.message:timer", "Messages that wait for their time: list, cancel."),

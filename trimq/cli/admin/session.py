@@ -116,7 +116,7 @@ class Session:
 
     async def route(self, topic: str, at: str = "") -> TopicRouteData | None:
         """None when no live broker has the topic. `at`: as this name server knows it."""
-        ext = GetRouteHeader(topic=topic, accept_standard_json_only=True).to_ext()
+        ext = GetRouteHeader(topic=topic, accept_standard_json_only=True, logical=True).to_ext()
         ok = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
         asked = self.ask(at, RequestCode.GET_ROUTEINFO_BY_TOPIC, ext, ok=ok) if at else None
         answer = await (asked or self.ask_namesrv(RequestCode.GET_ROUTEINFO_BY_TOPIC, ext, ok=ok))

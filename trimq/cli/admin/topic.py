@@ -23,7 +23,7 @@ from trimq.cli.admin.session import (
 )
 from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, read_time, run_async, utc
 from trimq.errors import NoRoute, TrimqError
-from trimq.message.names import check_topic, is_derived, is_reserved, is_system_topic
+from trimq.message.names import LOGICAL_GROUP, check_topic, is_derived, is_reserved, is_system_topic
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import TopicRouteData
@@ -55,7 +55,7 @@ class TopicRow:
 
     topic: str
     kind: str
-    """`retry`, `dead letters`, `system`, or empty for an application's own."""
+    """`retry`, `dead letters`, `system`, `logical`, or empty for an application's own."""
     read_queues: int
     write_queues: int
     brokers: list[str]
@@ -82,7 +82,17 @@ async def _topic_list(namesrv: str, cluster: str | None, as_json: bool) -> None:
             continue
         queues = sorted(route.queueDatas, key=lambda q: q.brokerName)
         reads, writes = sum(q.readQueueNums for q in queues), sum(q.writeQueueNums for q in queues)
-        rows.append(TopicRow(topic, _kind(topic), reads, writes, [q.brokerName for q in queues]))
+        if route.logical_queues:
+            reads = writes = route.logical_queues
+        rows.append(
+            TopicRow(
+                topic,
+                "logical" if route.logical_queues else _kind(topic),
+                reads,
+                writes,
+                [q.brokerName for q in queues],
+            )
+        )
     if as_json:
         print_json([asdict(row) for row in rows])
         return
@@ -396,7 +406,7 @@ def allocate(namesrv: str, topic: str, members: str, as_json: bool) -> None:
 
         async with open_session(namesrv) as session:
             route = await known_route(session, topic)
-        queues = sorted(
+        queues = [Queue(topic, LOGICAL_GROUP, n) for n in range(route.logical_queues)] or sorted(
             Queue(topic, each.brokerName, n) for each in route.queueDatas for n in range(each.readQueueNums)
         )
         names = sorted({name for part in members.split(",") if (name := part.strip())})

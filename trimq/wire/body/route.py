@@ -6,16 +6,22 @@ from __future__ import annotations
 from trimq.wire.body.base import I32, I64, UNSET, Body, Optional
 
 __all__ = [
+    "GLOBAL_SCOPE",
     "BrokerData",
     "BrokerMemberGroup",
     "BrokerMemberGroupAnswer",
     "ClusterInfo",
     "DataVersion",
     "KVTable",
+    "MappingDetail",
+    "MappingInfo",
+    "MappingItem",
     "QueueData",
     "TopicList",
     "TopicRouteData",
 ]
+
+GLOBAL_SCOPE = "__global__"
 
 
 class DataVersion(Body, frozen=True, kw_only=True):
@@ -47,11 +53,54 @@ class QueueData(Body, frozen=True, kw_only=True):
     writeQueueNums: I32
 
 
+class MappingInfo(Body, frozen=True, kw_only=True):
+    """Which logical queues of a topic are at home in one replica group (Java: TopicQueueMappingInfo)."""
+
+    bname: str
+    currIdMap: dict[int, int] = {}
+    """Logical queue to the physical one that takes its messages."""
+    dirty: bool = False
+    epoch: I64 = 0
+    scope: str = GLOBAL_SCOPE
+    topic: str
+    totalQueues: I32
+
+
+class MappingItem(Body, frozen=True, kw_only=True):
+    """One physical queue as a piece of a logical one (Java: LogicQueueMappingItem)."""
+
+    bname: str
+    endOffset: I64 = -1
+    gen: I32 = 0
+    logicOffset: I64 = 0
+    queueId: I32 = 0
+    startOffset: I64 = 0
+    timeOfEnd: I64 = -1
+    timeOfStart: I64 = -1
+
+
+class MappingDetail(MappingInfo, frozen=True, kw_only=True):
+    """The same with the pieces of each queue, oldest first: the request of 513."""
+
+    hostedQueues: dict[int, list[MappingItem]] = {}
+
+
 class TopicRouteData(Body, frozen=True, kw_only=True):
     brokerDatas: list[BrokerData] = []
     filterServerTable: dict[str, list[str]] = {}
     orderTopicConf: Optional[str] = UNSET
     queueDatas: list[QueueData] = []
+    topicQueueMappingByBroker: Optional[dict[str, MappingInfo]] = UNSET
+
+    @property
+    def logical_queues(self) -> int:
+        """How many the topic has; 0 for a plain topic."""
+        return max((info.totalQueues for info in (self.topicQueueMappingByBroker or {}).values()), default=0)
+
+    def homes(self) -> dict[int, str]:
+        """Logical queue to its replica group. One that is just moving, or whose group is down, is missing."""
+        infos = sorted((self.topicQueueMappingByBroker or {}).values(), key=lambda info: info.epoch)
+        return {queue: info.bname for info in infos for queue in info.currIdMap}
 
 
 class ClusterInfo(Body, frozen=True, kw_only=True):

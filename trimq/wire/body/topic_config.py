@@ -9,12 +9,14 @@ A broker's registration with a name server contains the topic configurations too
 from __future__ import annotations
 
 from trimq.wire.body.base import I32, I64, UNSET, Body, Optional
-from trimq.wire.body.route import DataVersion
+from trimq.wire.body.route import DataVersion, MappingDetail, MappingInfo
 
 __all__ = [
     "KEEP_BYTES",
     "KEEP_TIME",
+    "LOGICAL_QUEUES_MAX",
     "CreateTopicList",
+    "MoveQueues",
     "OpenTransaction",
     "SubscriptionGroupConfig",
     "SubscriptionGroupList",
@@ -30,6 +32,8 @@ KEEP_TIME = "reserve.time"
 """Attribute of a topic: the age at which its messages are deleted. RocketMQ has it for tiered stores, in hours."""
 KEEP_BYTES = "reserve.bytes"
 """Ours: what each of its queues holds at most."""
+
+LOGICAL_QUEUES_MAX = 1_024
 
 
 class TimedMessage(Body, frozen=True, kw_only=True):
@@ -80,6 +84,8 @@ class TransactionList(Body, frozen=True, kw_only=True):
 
 class TopicConfig(Body, frozen=True, kw_only=True):
     attributes: dict[str, str] = {}
+    mappingDetail: Optional[MappingDetail] = UNSET
+    """Of a topic with logical queues, in the answer to 351."""
     order: bool = False
     perm: I32 = 6
     """Bits: 1 inherit, 2 write, 4 read."""
@@ -95,6 +101,16 @@ class TopicConfigTable(Body, frozen=True, kw_only=True):
 
     dataVersion: DataVersion = DataVersion()
     topicConfigTable: dict[str, TopicConfig] = {}
+    topicQueueMappingInfoMap: Optional[dict[str, MappingInfo]] = UNSET
+    """Of the topics with logical queues."""
+
+
+class MoveQueues(Body, frozen=True, kw_only=True):
+    """The request of 9030."""
+
+    topic: str
+    queues: list[int]
+    to: str
 
 
 class CreateTopicList(Body, frozen=True, kw_only=True):

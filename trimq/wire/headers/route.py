@@ -12,6 +12,7 @@ __all__ = [
     "GetKVListHeader",
     "GetKVResponse",
     "GetRouteHeader",
+    "LogicalHeader",
     "PutKVHeader",
     "QueryDataVersionHeader",
     "QueryDataVersionResponse",
@@ -24,6 +25,19 @@ __all__ = [
 class GetRouteHeader(Header, frozen=True, kw_only=True):
     topic: str
     accept_standard_json_only: bool | None = None
+    logical: bool | None = None
+    """trimq extension: the client reads `topicQueueMappingByBroker`."""
+
+
+class LogicalHeader(Header, frozen=True, kw_only=True):
+    """What any request for a logical queue may say besides."""
+
+    lo: bool = True
+    """False: a broker asks, about one physical queue."""
+    hops: int = 0
+    """trimq extension: how many brokers have passed it on."""
+    generation: int | None = None
+    """trimq extension: the piece that is meant, the only one that may store a send; -1 asks which one is open."""
 
 
 class RegisterBrokerHeader(Header, frozen=True, kw_only=True):

@@ -1,0 +1,395 @@
+"""Creating logical queues and moving them between replica groups: codes 513 (mqadmin's) and 9030 to 9033.
+
+The queue's home carries a move through, whoever asked for it:
+
+1. It *seals* the queue with one entry, which names the new home. From that entry on it takes no message, offset or lock
+   for the queue.
+2. It *hands over* the chain, the consumers' offsets and their locks. The new home writes them, and serves the queue.
+3. It notes that the queue has arrived.
+
+So a queue never has two homes. Between 1 and 3 every leader of the old home repeats step 2, which the new home
+recognises by the generation: a move ends by itself, whichever process died. No message is copied.
+
+mqadmin first tells the new home, which only reserves the physical queue; then the old one, which does the above; then
+the new home again, where the logical offsets go on. If that last word does not come, the new home decides itself.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Annotated, Any
+
+import msgspec
+import trio
+
+from broker.features.admin.topics import TopicAdmin
+from broker.features.consumer_groups import Leases
+from broker.features.feature import Feature, Peers, ReplicaContext
+from broker.features.logical_queues import Homes, LogicalQueues, succeeded
+from broker.features.registration import Registration
+from broker.metadata.op_fields import I64_MAX, QUEUE_MAX
+from broker.metadata.ops import LEVEL_OF, Locks, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
+from broker.metadata.queue_mapping import UNDECIDED, Chain, Piece, QueueMapping, continued, decided, read_chain
+from broker.replication.base import ReplicatorError
+from broker.replication.master_slave.rules import RAFT
+from broker.server.request import Refused, Request
+from trimq.errors import BadName
+from trimq.message import names
+from trimq.wire.body.base import Body, encode_body
+from trimq.wire.body.route import GLOBAL_SCOPE, MappingDetail, MappingItem
+from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX, MoveQueues
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.headers.admin import CreateTopicHeader
+from trimq.wire.headers.base import Header
+
+__all__ = ["Moves"]
+
+log = logging.getLogger(__name__)
+
+PIECES_MAX = 16_384
+"""Of one topic in one group: every change writes them all."""
+AGAIN_S = 0.2
+"""Between two attempts at a hand-over."""
+TIDY_S = 10.0
+DECIDE_MS = 20_000
+"""mqadmin has so long to say where the offsets go on."""
+
+
+class _Reader(Body, frozen=True, kw_only=True):
+    """What a consumer group has in a queue."""
+
+    offset: Annotated[int, msgspec.Meta(ge=0, le=I64_MAX)] | None
+    reset: bool
+    """An operator set the offset, and no consumer has noticed yet."""
+    owner: str
+
+
+class _HandOver(Body, frozen=True, kw_only=True):
+    """The request of 9031."""
+
+    topic: str
+    chains: dict[int, list[Any]]  # Any: `read_chain` checks them
+    readers: dict[int, dict[str, _Reader]]
+    settings: dict[str, dict[str, int | str]]
+    """Of the consumer groups, for a home that does not know them yet."""
+
+
+class _ReleaseHeader(Header, frozen=True, kw_only=True):
+    """Code 9032."""
+
+    topic: str
+    group: str
+    preview: bool = False
+
+
+def _bad(remark: str) -> Refused:
+    return Refused(ResponseCode.INVALID_PARAMETER, remark)
+
+
+class Moves(Feature):
+    """Changes the logical queues of one replica group; register it for a ready leader."""
+
+    def __init__(
+        self,
+        replica: ReplicaContext,
+        homes: Homes,
+        queues: LogicalQueues,
+        topics: TopicAdmin,
+        leases: Leases,
+        peers: Peers,
+        registration: Registration,
+    ) -> None:
+        super().__init__(replica)
+        self._homes = homes
+        self._queues = queues
+        self._topics = topics
+        self._leases = leases
+        self._peers = peers
+        self._registration = registration
+        self._name = self._config.broker_name
+
+    # --- what tools ask for
+
+    async def put(self, request: Request) -> bytes:
+        """Code 513: the topic as a tool wants this group to have it. Nothing that is stored can be undone by it."""
+        header, detail = CreateTopicHeader.from_ext(request.ext), MappingDetail.from_json(request.command.body)
+        self._check(header, detail)
+        await self._peers.raise_level(LEVEL_OF[LogicalTopicPut.code], "logical queues")
+        info = self._known(header, detail)
+        mapping = replace(info.mapping, epoch=detail.epoch, total=detail.totalQueues)
+        away: dict[int, Piece] = {}
+        for queue, items in sorted(detail.hostedQueues.items()):
+            last, chain = items[-1], mapping.at_home.get(queue)
+            if chain is not None and last.bname != self._name:
+                away[queue] = Piece(last.gen, last.bname, last.queueId, UNDECIDED)
+            elif chain is not None:
+                mapping = mapping.with_chains({queue: _started(queue, chain, last)})
+            elif last.gen == 0 and last.bname == self._name:
+                grows = info.mapping.total <= queue and info.write_queues <= last.queueId < header.write_queue_nums
+                if not grows or last.queueId in mapping.pieces:
+                    raise _bad(f"queue {queue} of {info.name}, or its physical queue {last.queueId}, is not new")
+                mapping = mapping.with_chains({queue: (Piece(0, self._name, last.queueId, 0),)})
+        await self._intake.apply([info.changed(mapping, header.write_queue_nums)])
+        await self._move(info.name, away, gap=True)
+        return request.success()
+
+    def _check(self, header: CreateTopicHeader, detail: MappingDetail) -> None:
+        name = header.topic
+        try:
+            names.check_topic(name)
+        except BadName as error:
+            raise _bad(f"bad topic name: {error}") from None
+        if names.is_reserved(name) or names.is_system_topic(name) or names.is_derived(name):
+            raise _bad(f"topic {name} belongs to the system: it cannot have logical queues")
+        if self._replicator.strategy != RAFT:
+            raise _bad(f"{self._name} is a master with slaves, which may forget a move: logical queues need Raft")
+        if (detail.topic, detail.bname, detail.scope) != (name, self._name, GLOBAL_SCOPE):
+            raise _bad(f"the mapping has to name topic {name}, broker {self._name} and scope {GLOBAL_SCOPE}")
+        if not 0 < detail.totalQueues <= LOGICAL_QUEUES_MAX:
+            raise _bad(f"{detail.totalQueues} logical queues: allowed is 1 to {LOGICAL_QUEUES_MAX}")
+        if not 0 <= header.write_queue_nums <= QUEUE_MAX or not 0 <= header.perm <= 7:
+            raise _bad(f"allowed are 0 to {QUEUE_MAX} physical queues, and perm 2, 4 or 6")
+        for queue, items in detail.hostedQueues.items():
+            if not (0 <= queue < detail.totalQueues and items and 0 <= items[-1].queueId <= QUEUE_MAX):
+                raise _bad(f"logical queue {queue} is out of range, or names no physical queue")
+
+    def _known(self, header: CreateTopicHeader, detail: MappingDetail) -> LogicalTopicPut:
+        """The topic that this request may change; a new one has no queues yet."""
+        view = self._intake.view
+        info = view.topic(header.topic.encode()) or LogicalTopicPut(
+            view.tables.topics.highest + 1, header.topic, 0, 0, header.perm, mapping=QueueMapping(self._name, 0, 0)
+        )
+        if not isinstance(info, LogicalTopicPut):
+            raise _bad(f"{info.name} has plain queues in {self._name}: choose another name, or delete it first")
+        if detail.epoch < info.mapping.epoch:
+            raise _bad(f"epoch {detail.epoch} is older than {info.mapping.epoch}: run the command again")
+        if detail.totalQueues < info.mapping.total:
+            raise _bad(f"{info.name} has {info.mapping.total} logical queues, and their number never falls")
+        return info
+
+    async def move(self, request: Request) -> bytes:
+        """Code 9030: queues of this group go on in another one, without a gap. Answered when they have arrived."""
+        asked = MoveQueues.from_json(request.command.body)
+        at_home = (await self._homes.topic(asked.topic)).mapping.at_home
+        if asked.to == self._name or not at_home.keys() >= set(asked.queues):
+            raise _bad(f"{self._name} can give queues {list(at_home)} of {asked.topic} to another group")
+        away = {queue: Piece(at_home[queue][-1].generation + 1, asked.to, 0, UNDECIDED) for queue in asked.queues}
+        await self._move(asked.topic, away, gap=False)
+        return request.success()
+
+    async def release(self, request: Request) -> bytes:
+        """Code 9032: let go of the sealed pieces in a group, if all consumer groups have read them all.
+
+        The answer says how many messages of them are unread, and by whom.
+        """
+        header = _ReleaseHeader.from_ext(request.ext)
+        info = await self._homes.topic(header.topic)
+        readers = self._topics.readers(info)
+        chains: dict[int, Chain] = {}
+        unread, behind = 0, set[str]()
+        for queue, chain in info.mapping.at_home.items():
+            offsets = {name: self._intake.committed(gid, key_of(info.tid, queue)) or 0 for gid, name in readers.items()}
+            going = [piece for piece in chain[:-1] if piece.group == header.group]
+            for piece in going:
+                unread += min(piece.size, max(0, piece.end - min(offsets.values(), default=0)))
+                behind |= {name for name, offset in offsets.items() if piece.size and offset < piece.end}
+                chains[queue] = tuple(each for each in decided(chain) if each not in going)
+        if chains and not unread and not header.preview:
+            await self._intake.apply([info.changed(info.mapping.with_chains(chains))])
+        return request.success({"unread": str(unread), "by": ", ".join(sorted(behind)) or "any consumer group"})
+
+    async def leftovers(self, request: Request) -> bytes:
+        """Code 9033: what would be lost with this group, beside sealed pieces; a list of sentences."""
+        await self._replicator.barrier()
+        left: list[str] = []
+        # What waits first: from there messages go into the topics.
+        if [oldest for oldest in self._store.waiting if await oldest() is not None]:
+            left.append("delayed messages, retries or undecided transactions wait")
+        for info in self._state.topics.all():
+            if isinstance(info, LogicalTopicPut):
+                if count := len(info.mapping.at_home) + len(info.mapping.leaving):
+                    left.append(f"{info.name}: {count} logical queues have not moved")
+            elif names.holds_work(info.name, self._config.cluster_name, self._name):
+                unread, by = self._topics.unread(info, range(max(info.read_queues, info.write_queues)))
+                if unread:
+                    left.append(f"{info.name}: {unread} messages not read by {by}")
+        return request.success(body=encode_body(left))
+
+    # --- the old home
+
+    async def _move(self, topic: str, away: Mapping[int, Piece], *, gap: bool) -> None:
+        for group in sorted({piece.group for piece in away.values()}):
+            await self._check_target(topic, group, max(away))
+        info = await self._homes.topic(topic)
+        chains: dict[int, Chain] = {}
+        for queue, piece in away.items():
+            chain = info.mapping.at_home.get(queue)
+            if chain is None or piece.generation != chain[-1].generation + 1:
+                raise _bad(f"queue {queue} of {topic} was moved meanwhile: run the command again")
+            size = self._intake.view.next_offset(info.open_key(queue))
+            chains[queue] = continued(chain, size, self._intake.log_time(), piece.group, piece.queue, gap=gap)
+        if chains:
+            mapping = replace(info.mapping.with_chains(chains), leaving=info.mapping.leaving.union(chains))
+            if sum(map(len, mapping.chains.values())) > PIECES_MAX:
+                raise _bad(f"{topic} has {PIECES_MAX} pieces here, the limit: wait until old messages have expired")
+            await self._intake.apply([info.changed(mapping)])
+            log.info("logical queues sealed", extra={"topic": topic, "queues": sorted(chains)})
+        for queue in chains:
+            await self._homes.at_rest(topic, queue)
+        await self._registration.told()
+
+    async def _check_target(self, topic: str, group: str, highest: int) -> None:
+        """A seal cannot be taken back: the other group has to answer, take our word, and have room."""
+        nothing = _HandOver(topic=topic, chains={}, readers={}, settings={}).to_json()
+        answer = await self._homes.ask(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=nothing))
+        ext = succeeded(answer).ext
+        if int(ext["logical"]) <= highest or int(ext["physical"]) + LOGICAL_QUEUES_MAX > QUEUE_MAX:
+            raise _bad(f"{group} does not know queue {highest} of {topic}, or has used up its physical queues")
+
+    async def run_term(self) -> None:
+        """A term's service: hand over what is sealed, and tidy the chains."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_tidy)
+            busy: set[tuple[str, str]] = set()  # membership only
+            while True:
+                changed = self._homes.changed
+                for info in self._state.topics.logical.values():
+                    for group in sorted({info.mapping.chains[queue][-1].group for queue in info.mapping.leaving}):
+                        if (info.name, group) not in busy:
+                            busy.add((info.name, group))
+                            nursery.start_soon(self._keep_handing_over, info.name, group, busy)
+                await changed.wait()
+
+    async def _keep_handing_over(self, topic: str, group: str, busy: set[tuple[str, str]]) -> None:
+        told = False
+        while topic in self._state.topics.logical:
+            try:
+                if not await self._hand_over(topic, group):
+                    break
+            except (Refused, ReplicatorError) as error:
+                if not told:
+                    extra = {"topic": topic, "to": group, "error": str(error)}
+                    log.warning("logical queues wait for their new group, trying on", extra=extra)
+                told = True
+                await trio.sleep(AGAIN_S)
+        busy.remove((topic, group))
+
+    async def _hand_over(self, topic: str, group: str) -> bool:
+        """Steps 2 and 3, for all that goes to this group. False: nothing does."""
+        info = await self._homes.topic(topic)
+        leaving = {queue: info.mapping.chains[queue] for queue in sorted(info.mapping.leaving)}
+        chains = {queue: chain for queue, chain in leaving.items() if chain[-1].group == group}
+        if not chains:
+            return False
+        tables = self._intake.view.tables
+        body = _HandOver(topic=topic, chains={q: list(chain) for q, chain in chains.items()}, readers={}, settings={})
+        for consumers in tables.groups.all():
+            for queue in chains:
+                key = key_of(info.tid, queue)
+                offset, owner = self._intake.committed(consumers.gid, key), self._leases.holder(consumers.gid, key)
+                if offset is not None or owner:
+                    reset = self._intake.moved_to(consumers.name, key) is not None
+                    body.readers.setdefault(queue, {})[consumers.name] = _Reader(
+                        offset=offset, reset=reset, owner=owner
+                    )
+                    body.settings[consumers.name] = {
+                        name: value for name, value in consumers.settings.items() if not isinstance(value, bytes)
+                    }
+        succeeded(await self._homes.ask(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=body.to_json())))
+        info = await self._homes.topic(topic)
+        arrived = {queue for queue, chain in chains.items() if info.mapping.chains.get(queue) == chain}
+        await self._intake.apply([info.changed(replace(info.mapping, leaving=info.mapping.leaving - arrived))])
+        return True
+
+    # --- the new home
+
+    async def take_over(self, request: Request) -> bytes:
+        """Code 9031, from the old home. What has arrived before changes nothing."""
+        body = _HandOver.from_json(request.command.body)
+        await self._replicator.barrier()
+        info = await self._homes.topic(body.topic)
+        mapping, physical = info.mapping, info.write_queues
+        ops: list[Op] = []
+        for queue, rows in sorted(body.chains.items()):
+            *sealed, last = self._arriving(info, queue, rows)
+            known = mapping.chains.get(queue)
+            if known is not None and known[-1].generation >= last.generation:
+                continue
+            used = last.queue in mapping.pieces or self._intake.view.next_offset(key_of(info.tid, last.queue))
+            if last.start != UNDECIDED or used or last.queue >= physical:  # else mqadmin has reserved it
+                last, physical = last._replace(queue=physical), physical + 1
+            mapping = replace(mapping.with_chains({queue: (*sealed, last)}), leaving=mapping.leaving - {queue})
+            ops += self._readers(info, queue, body)
+        if mapping is not info.mapping:
+            await self._intake.apply([info.changed(mapping, physical), *ops])
+            log.info("logical queues taken over", extra={"topic": info.name, "queues": sorted(body.chains)})
+        return request.success({"logical": str(mapping.total), "physical": str(physical)})
+
+    def _arriving(self, info: LogicalTopicPut, queue: int, rows: list[Any]) -> Chain:
+        try:
+            chain = read_chain(rows)
+        except (TypeError, ValueError) as error:
+            raise _bad(f"queue {queue}: {error}") from None
+        if not 0 <= queue < info.mapping.total or chain[-1].group != self._name:
+            raise _bad(f"queue {queue} of {info.name} does not exist, or is not meant for {self._name}")
+        return chain
+
+    def _readers(self, info: LogicalTopicPut, queue: int, body: _HandOver) -> list[Op]:
+        """The ops that give a queue its offsets and locks. Consumer groups that are new here are made at once."""
+        ops: list[Op] = []
+        for name, reader in body.readers.get(queue, {}).items():
+            if self._intake.view.group(name) is None:
+                self._intake.put_ops(self._intake.group_ops(name, body.settings.get(name)))
+            gid = self._intake.ensure_group(name).gid
+            if reader.offset is not None and reader.reset:
+                ops.append(Reset(gid, [(info.tid, queue, reader.offset)]))
+            elif reader.offset is not None:
+                ops.append(OffsetsPut([(gid, info.tid, queue, reader.offset)]))
+            ops.append(Locks(gid, reader.owner, [(info.tid, queue)]))
+            self._leases.inherit(gid, key_of(info.tid, queue), reader.owner)
+        return ops
+
+    async def _keep_tidy(self) -> None:
+        while True:
+            await trio.sleep(TIDY_S)
+            for topic in list(self._state.topics.logical):
+                try:
+                    await self._decide(topic)
+                    await self._drop_expired(topic)
+                except (Refused, ReplicatorError) as error:
+                    log.debug("chains not tidied", extra={"topic": topic, "error": str(error)})
+
+    async def _decide(self, topic: str) -> None:
+        """Say where the offsets go on, for an mqadmin that was broken off."""
+        info = await self._homes.topic(topic)
+        overdue = {
+            queue: decided(chain)
+            for queue, chain in info.mapping.at_home.items()
+            if chain[-1].start == UNDECIDED and abs(self._clock.wall_ms() - chain[-2].sealed_ms) >= DECIDE_MS
+        }
+        if overdue:
+            await self._intake.apply([info.changed(info.mapping.with_chains(overdue))])
+
+    async def _drop_expired(self, topic: str) -> None:
+        """Chains begin with their first piece that still has a message."""
+        info = await self._homes.topic(topic)
+        shorter: dict[int, Chain] = {}
+        for queue, chain in info.mapping.at_home.items():
+            gone = chain.index((await self._queues.first_with(topic, chain))[0])
+            if any(piece.size for piece in chain[:gone]):  # else nothing has expired, and the queue may be young
+                shorter[queue] = chain[gone:]
+        if shorter and await self._homes.topic(topic) is info:
+            await self._intake.apply([info.changed(info.mapping.with_chains(shorter))])
+
+
+def _started(queue: int, chain: Chain, item: MappingItem) -> Chain:
+    """The chain, with the start that mqadmin names for its last piece."""
+    last = chain[-1]
+    if item.gen == last.generation and item.logicOffset in (UNDECIDED, last.start):
+        return chain
+    if item.gen != last.generation or last.start != UNDECIDED or item.logicOffset < chain[-2].end:
+        raise _bad(f"the mapping of queue {queue} does not fit what is stored: run the command again")
+    return decided(chain, item.logicOffset)

@@ -1,0 +1,635 @@
+"""Clients' requests for logical queues (RocketMQ's static topics): sends, pulls, offsets, locks.
+
+A feature that meets such a topic raises `IsLogical`, and the dispatcher brings the request here, where it gets a task.
+The leader of the queue's home (`broker.metadata.queue_mapping`) serves it in logical numbers. It asks the groups that
+hold older pieces about these, by the same request codes with `lo=false` and physical numbers. Every other replica
+passes the request on, so a client with an old route, or one that knows no logical queues, is served as well.
+
+**Stored once.** Our producer names the generation of the piece that may store its send. A group stores it only in that
+piece; if the piece is sealed, the group answers from what it has stored, or says that it has nothing and names the new
+home (501). Only then does the producer go on there. Other clients say nothing of the kind, so for `REPEATS_MS` after a
+move the home asks the group before it whether a send is a repeat.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+
+import trio
+from msgspec.structs import replace
+
+from broker.features.consumers import ConsumerProcessor
+from broker.features.feature import Feature, ReplicaContext
+from broker.features.offsets import FirstOffset, OffsetCommits, OffsetResets
+from broker.features.pull import PullProcessor
+from broker.features.registration import Registration
+from broker.features.send import SendProcessor
+from broker.features.send_back import SendBackProcessor
+from broker.metadata.ops import LogicalTopicPut, key_of
+from broker.metadata.queue_mapping import OPEN, UNDECIDED, Chain, Piece
+from broker.replication.base import ReplyTo
+from broker.server.request import Refused, Request, Typed
+from broker.store.message_store import NeedDisk
+from trimq.errors import ConnectFailed, TrimqError
+from trimq.message.names import LOGICAL_GROUP
+from trimq.message.record import renumbered
+from trimq.remoting.listening import CROWDED_BYTES
+from trimq.wire.body.heartbeat import MQ, LockRequest, LockResponse
+from trimq.wire.body.route import TopicRouteData
+from trimq.wire.body.running import reset_body
+from trimq.wire.codes import RequestCode as Code
+from trimq.wire.codes import ResponseCode
+from trimq.wire.command import Command, decode
+from trimq.wire.headers.offset import (
+    GetMinOffsetHeader,
+    QueryOffsetHeader,
+    ResetOffsetHeader,
+    SearchOffsetHeader,
+    UpdateOffsetHeader,
+)
+from trimq.wire.headers.pull import PullHeader, PullResponse
+from trimq.wire.headers.route import GetRouteHeader, LogicalHeader
+from trimq.wire.headers.send import SendBackHeader, SendHeader
+from trimq.wire.signature import unsigned
+
+__all__ = ["Homes", "LogicalQueues", "Serving", "succeeded"]
+
+
+ROUTE_S = 1.0
+"""How long a route of the name server is used."""
+ASK_S = 3.0
+"""Another group has so long for its answer."""
+PASSED_HOLD_MS = 2_000
+"""A pull that was passed on is held no longer, so that a silent group is noticed."""
+HOPS_MAX = 6
+WAIT_S = 2.0
+"""A request waits so long for a hand-over, and a send for those before it. Clients give up after 3 s."""
+REPEATS_MS = 10_000
+"""RocketMQ's clients repeat a send within this time, or not at all."""
+
+_NOT_HERE = (ResponseCode.NOT_LEADER_FOR_QUEUE, ResponseCode.OUT_OF_SEQUENCE, ResponseCode.TOPIC_NOT_EXIST)
+"""What a group says that has not stored a send, and will not."""
+_SENDS = (Code.SEND_MESSAGE, Code.SEND_MESSAGE_V2, Code.SEND_BATCH_MESSAGE)
+
+
+def succeeded(answer: Command) -> Command:
+    """The answer of another group. Raises its refusal as ours."""
+    if answer.code != ResponseCode.SUCCESS:
+        raise Refused(answer.code, answer.remark)
+    return answer
+
+
+def _ok(**ext: int) -> Command:
+    return Command(code=ResponseCode.SUCCESS, ext={name: str(value) for name, value in ext.items()})
+
+
+@dataclass(slots=True, eq=False)
+class _Caught:
+    """Stands for a client's connection towards a feature, and keeps that feature's answer."""
+
+    client: ReplyTo
+    peer: str
+    local: str
+    frame: bytes = b""
+    came: trio.Event = field(default_factory=trio.Event)
+
+    @classmethod
+    def of(cls, request: Request) -> _Caught:
+        return cls(request.reply, request.ext.get("origin", request.reply.peer), request.reply.local)
+
+    @property
+    def closed(self) -> bool:
+        return self.client.closed
+
+    @property
+    def lost(self) -> bool:
+        return self.client.lost
+
+    def send(self, frame: bytes) -> None:
+        self.frame = frame
+        self.came.set()
+
+    async def answer(self, at_once: bytes | None = None) -> Command:
+        if at_once is None:
+            await self.came.wait()
+        return decode((at_once or self.frame)[4:])
+
+
+class Homes(Feature):
+    """Knows where logical queues are, and reaches the other replica groups of their topics."""
+
+    def __init__(
+        self, replica: ReplicaContext, registration: Registration, invoke: Callable[[str, Command], Awaitable[Command]]
+    ) -> None:
+        super().__init__(replica)
+        self._registration = registration
+        self._invoke = invoke
+        self._routes: dict[str, tuple[float, TopicRouteData]] = {}
+        self.changed = trio.Event()
+        """Set, and replaced, when a topic changes."""
+        self._state.on_topics.append(self._topics_changed)
+
+    def _topics_changed(self) -> None:
+        self.changed.set()
+        self.changed = trio.Event()
+
+    async def topic(self, name: str) -> LogicalTopicPut:
+        """The topic, with no change of it in flight: true until the next `await`. Raises `NotLeader`, `Refused`."""
+        while (info := self._intake.view.topic(name.encode())) is not self._state.topics.get(name.encode()):
+            await self._intake.settle()
+            await trio.lowlevel.checkpoint()
+        if not isinstance(info, LogicalTopicPut):
+            raise Refused(
+                ResponseCode.TOPIC_NOT_EXIST, f"{self._config.broker_name} has no topic {name} with logical queues"
+            )
+        return info
+
+    async def at_rest(self, name: str, queue: int) -> LogicalTopicPut:
+        """The same, once this queue is not between this group and the next."""
+        with trio.move_on_after(WAIT_S):
+            while queue in (info := await self.topic(name)).mapping.leaving:
+                await self.changed.wait()
+            if not 0 <= queue < info.mapping.total:
+                raise Refused(
+                    ResponseCode.INVALID_PARAMETER,
+                    f"queueId {queue} is out of range: topic {name} has logical queues 0 to {info.mapping.total - 1}",
+                )
+            return info
+        raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of {name} is being moved: try again")
+
+    async def route(self, topic: str) -> TopicRouteData:
+        """As a name server said it lately, or last."""
+        until, route = self._routes.get(topic, (0.0, TopicRouteData()))
+        if trio.current_time() >= until:
+            if route.brokerDatas:
+                self._routes[topic] = trio.current_time() + ROUTE_S, route  # others do not wait for the answer
+            ext = GetRouteHeader(topic=topic, accept_standard_json_only=True, logical=True).to_ext()
+            answer = await self._registration.ask(Command(code=Code.GET_ROUTEINFO_BY_TOPIC, ext=ext))
+            if answer is not None and answer.code == ResponseCode.SUCCESS:
+                route = TopicRouteData.from_json(answer.body)
+                self._routes[topic] = trio.current_time() + ROUTE_S, route
+        return route
+
+    async def _addresses(self, topic: str, group: str) -> list[str]:
+        """Of a group's replicas, the leader's first."""
+        if group == self._config.broker_name:
+            return [self._replicator.leader.addr] if self._replicator.leader.addr else []
+        for _ in range(2):
+            route = await self.route(topic)
+            for each in route.brokerDatas:
+                if each.brokerName == group:
+                    return [address for _, address in sorted(each.brokerAddrs.items())]
+            self._routes[topic] = 0.0, route  # the group may be newer than the route
+        return []
+
+    async def next_home(self, info: LogicalTopicPut, queue: int, *, shortcut: bool = False) -> str:
+        """The group to ask for a queue that is not here. Raises `Refused`.
+
+        Following the queue from group to group always ends at its home. The route is a shortcut, which may be old.
+        """
+        routed = (await self.route(info.name)).homes().get(queue, info.mapping.group)
+        chain = info.mapping.chains.get(queue)
+        has_route = routed != info.mapping.group
+        if chain is not None and not (shortcut and has_route) and await self._addresses(info.name, chain[-1].group):
+            return chain[-1].group
+        if has_route:
+            return routed
+        raise Refused(
+            ResponseCode.SERVICE_NOT_AVAILABLE, f"no replica group that runs has queue {queue} of {info.name}"
+        )
+
+    async def ask(self, topic: str, group: str, command: Command) -> Command:
+        """One request to another group, or to this one's leader. Raises `Refused` when no answer comes."""
+        code, why = ResponseCode.SERVICE_NOT_AVAILABLE, "it is not registered, or has no leader"
+        for address in await self._addresses(topic, group):
+            try:
+                with trio.fail_after(ASK_S):
+                    answer = await self._invoke(address, replace(command, flag=0, ext=unsigned(command.ext)))
+            except ConnectFailed as error:
+                why = error.message
+            except (TrimqError, trio.TooSlowError):
+                why = f"{address} gave no answer, the outcome is unknown"
+                if command.code in _SENDS and command.ext.get("lo") != "false":
+                    code = ResponseCode.SYSTEM_ERROR
+                break
+            else:
+                # Our clients would take that group's leader for this one's.
+                return replace(answer, ext={k: v for k, v in answer.ext.items() if not k.startswith("leader")})
+        raise Refused(code, f"a part of {topic} is in {group}, which cannot be asked: {why}")
+
+    async def pass_on(self, request: Request, topic: str, group: str) -> Command:
+        """Have another group serve a client's request."""
+        hops = LogicalHeader.from_ext(request.ext).hops
+        if hops >= HOPS_MAX:
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"this queue of {topic} has moved: refresh the route")
+        ext = {"origin": request.reply.peer, **request.ext, "hops": str(hops + 1)}
+        answer = await self.ask(topic, group, replace(request.command, ext=ext))
+        answer.ext.setdefault("home", group)
+        return answer
+
+    async def pass_home(self, request: Request, info: LogicalTopicPut, queue: int) -> Command:
+        """Have the queue's home serve it."""
+        group = await self.next_home(info, queue, shortcut="hops" not in request.ext)
+        return await self.pass_on(request, info.name, group)
+
+
+@dataclass(frozen=True, slots=True)
+class Serving:
+    """The features that do for logical queues what they do for plain ones."""
+
+    sends: SendProcessor
+    pulls: PullProcessor
+    commits: OffsetCommits
+    resets: OffsetResets
+    consumers: ConsumerProcessor
+    send_back: SendBackProcessor
+    first: FirstOffset
+
+
+class LogicalQueues(Feature):
+    """Serves the logical queues of one replica."""
+
+    def __init__(self, replica: ReplicaContext, homes: Homes, serving: Serving) -> None:
+        super().__init__(replica)
+        self._homes = homes
+        self._serving = serving
+        self._last_sends: dict[tuple[str, str, int], trio.Event] = {}
+        """(Client, topic, queue) → set when the newest send has its place, and the next one may take its own."""
+        self._held: dict[int, trio.Event] = {}
+        """Key of an open piece → what the pulls at its end wait for."""
+        self._accounts = 0
+        """Counts changes of accounts: a pull that was held across one has to ask again."""
+        self._state.on_touched.append(self._touched)
+        self._state.on_topics.append(self.wake)
+        self._state.on_accounts.append(self._accounts_changed)
+
+    def accept(self, request: Request) -> Callable[[], Awaitable[Command]]:
+        """The work for a request; it has to be run. Sends get their places in the order of these calls."""
+        if request.command.code not in _SENDS:
+            return lambda: self._serve(request)
+        header = SendHeader.from_ext(request.ext)
+        line = request.ext.get("origin", request.reply.peer), header.topic, header.queue_id
+        before, placed, came = self._last_sends.get(line), trio.Event(), trio.current_time()
+        self._last_sends[line] = placed
+
+        async def send() -> Command:
+            try:
+                if before is not None:
+                    await before.wait()
+                if trio.current_time() - came > WAIT_S:
+                    raise Refused(ResponseCode.SYSTEM_BUSY, "[OVERLOAD]earlier sends to this queue wait: try again")
+                return await self._send(request, header, placed)
+            finally:
+                placed.set()
+                if self._last_sends.get(line) is placed:
+                    del self._last_sends[line]
+
+        return send
+
+    async def _serve(self, request: Request) -> Command:
+        match request.command.code:
+            case Code.PULL_MESSAGE | Code.LITE_PULL_MESSAGE:
+                return await self._pull(request)
+            case Code.LOCK_BATCH_MQ | Code.UNLOCK_BATCH_MQ:
+                return await self._locks(request)
+            case Code.CONSUMER_SEND_MSG_BACK:
+                return await self._send_back(request)
+            case Code.INVOKE_BROKER_TO_RESET_OFFSET:
+                return await self._reset(request)
+            case _:
+                return await self._offsets(request)
+
+    # --- sends
+
+    async def _send(self, request: Request, header: SendHeader, placed: trio.Event) -> Command:
+        logical, queue = LogicalHeader.from_ext(request.ext), header.queue_id
+        if not logical.lo:
+            await self._replicator.barrier()
+            return await self._store_in(request, header, None, placed)
+        if header.pid and logical.generation is None:
+            raise Refused(
+                ResponseCode.MESSAGE_ILLEGAL,
+                f"{header.topic} has logical queues, which this producer does not know: upgrade it and the name"
+                " servers, or start it again if it began before the topic was made. An outbox needs a plain topic",
+            )
+        asked: Chain | None = None
+        while True:
+            info = await self._homes.at_rest(header.topic, queue)
+            chain = info.mapping.at_home.get(queue)
+            if chain is None and logical.generation is None:
+                return await self._homes.pass_home(request, info, queue)
+            if chain is None or logical.generation not in (None, chain[-1].generation):
+                answer = await self._redirect(request, header, info, placed)
+                if answer is not None:
+                    return answer
+            elif chain != asked and (groups := self._may_have(chain, header)):
+                ext = {**request.ext, "lo": "false", "pf": str(header.ps)}
+                for group in groups:
+                    answer = await self._homes.ask(info.name, group, replace(request.command, ext=ext))
+                    if answer.code not in _NOT_HERE:
+                        return answer
+                asked = chain
+            else:
+                answer = await self._store_in(request, header, chain[-1], placed)
+                if answer.code != ResponseCode.NOT_LEADER_FOR_QUEUE:  # else sealed while its id was looked up
+                    return answer
+
+    def _may_have(self, chain: Chain, header: SendHeader) -> list[str]:
+        """The other groups that may have stored this send before."""
+        if header.pid and not header.again:
+            return []
+        since = 0 if header.again else self._clock.wall_ms() - REPEATS_MS
+        groups = {piece.group for piece in chain[:-1] if piece.size and piece.sealed_ms >= since}
+        return sorted(groups - {self._config.broker_name})
+
+    async def _redirect(
+        self, request: Request, header: SendHeader, info: LogicalTopicPut, placed: trio.Event
+    ) -> Command | None:
+        """The answer to our producer, which names a piece that is not open here. None: the topic has changed."""
+        placed.set()
+        await self._replicator.barrier()  # a deposed leader does not know what its successor has stored
+        if await self._homes.topic(info.name) is not info:
+            return None
+        answer = await self._store_in(request, header, None, placed)
+        if answer.code not in _NOT_HERE:
+            return answer
+        chain = info.mapping.at_home.get(header.queue_id)
+        home = chain[-1].group if chain else await self._homes.next_home(info, header.queue_id)
+        generation = chain[-1].generation if chain else -1
+        return Command(
+            code=ResponseCode.NOT_LEADER_FOR_QUEUE,
+            remark=f"not stored: queue {header.queue_id} of {info.name} goes on in {home}",
+            ext={"home": home, "generation": str(generation), "refused": request.ext["generation"]},
+        )
+
+    async def _store_in(self, request: Request, header: SendHeader, piece: Piece | None, placed: trio.Event) -> Command:
+        """Admit a send to an open piece. Without a piece only a repeat succeeds."""
+        command, caught = request.command, _Caught.of(request)
+        header = replace(header, queue_id=piece.queue if piece else -1)
+        try:
+            self._serving.sends.to_piece(Typed(code=command.code, header=header, body=command.body), caught)
+        except Refused as refusal:
+            return Command(code=refusal.code, remark=refusal.remark, ext=dict(refusal.ext))
+        placed.set()
+        answer = await caught.answer()
+        if "queueOffset" in answer.ext:
+            info = self._state.topics.get(header.topic.encode())
+            pieces = info.mapping.pieces if isinstance(info, LogicalTopicPut) else {}
+            queue, lies = pieces.get(int(answer.ext["queueId"]), (SendHeader.from_ext(request.ext).queue_id, None))
+            offset = int(answer.ext["queueOffset"])
+            offset = lies.start + offset if lies and min(lies.start, offset) >= 0 else -1
+            answer.ext.update(queueId=str(queue), queueOffset=str(offset))
+        return answer
+
+    # --- pulls
+
+    async def _pull(self, request: Request) -> Command:
+        header = PullHeader.from_ext(request.ext)
+        logical = LogicalHeader.from_ext(request.ext)
+        header = self._serving.pulls.spelled_out(header, request.reply, passed_on=logical.hops > 0 or not logical.lo)
+        short = replace(header, suspend_timeout_millis=min(header.suspend_timeout_millis, PASSED_HOLD_MS))
+        request = Request(replace(request.command, ext={**request.ext, **short.to_ext()}), request.reply)
+        accounts = self._accounts
+        if not self._replicator.admitting:
+            answer = await self._homes.pass_on(request, header.topic, self._config.broker_name)
+        elif not logical.lo:
+            answer = await self._of_piece(request.command)
+        else:
+            answer = await self._pull_or_hold(request, header)
+        if accounts != self._accounts or getattr(request.reply, "queued", 0) > CROWDED_BYTES:
+            raise Refused(ResponseCode.SYSTEM_BUSY, "accounts have changed, or earlier answers are unread: pull again")
+        return answer
+
+    async def _pull_or_hold(self, request: Request, header: PullHeader) -> Command:
+        queue, offset = header.queue_id, header.queue_offset
+        deadline = trio.current_time() + header.suspend_timeout_millis / 1000
+        noted = confirmed = False
+        while True:
+            info = await self._homes.at_rest(header.topic, queue)
+            chain = info.mapping.at_home.get(queue)
+            if chain is None:
+                return await self._homes.pass_home(request, info, queue)
+            if not noted:
+                self._serving.commits.pulled(header, _Caught.of(request))
+                noted = True
+            end, body = self._end(info, queue), b""
+            if (target := self._intake.moved_to(header.consumer_group, key_of(info.tid, queue))) is not None:
+                code, offset = ResponseCode.PULL_OFFSET_MOVED, target
+            elif offset < end:
+                offset, body = await self._read(header, chain, offset)
+                if not body and offset >= end:
+                    continue
+                code = ResponseCode.SUCCESS if body else ResponseCode.PULL_RETRY_IMMEDIATELY
+            elif offset == end and trio.current_time() < deadline and not request.reply.closed:
+                with trio.move_on_at(deadline):
+                    await self._held.setdefault(key_of(info.tid, chain[-1].queue), trio.Event()).wait()
+                continue
+            elif not confirmed:
+                await self._replicator.barrier()  # where a queue ends says only a leader that has applied everything
+                confirmed = True
+                continue
+            else:
+                code, offset = ResponseCode.PULL_NOT_FOUND if offset == end else ResponseCode.PULL_OFFSET_MOVED, end
+            ext = PullResponse(next_begin_offset=offset, min_offset=chain[0].start, max_offset=max(end, offset))
+            return Command(code=code, ext=ext.to_ext(), body=body, remark="FOUND" if body else "")
+
+    async def _read(self, header: PullHeader, chain: Chain, offset: int) -> tuple[int, bytes]:
+        """Messages of one piece from a logical offset on, and where to go on. Skips gaps and what has expired."""
+        piece = next(piece for piece in chain if piece.size == OPEN or offset < piece.end)
+        ext = replace(header, queue_offset=max(0, offset - piece.start)).to_ext()
+        answer = succeeded(await self._ask_piece(piece, Code.PULL_MESSAGE, ext))
+        found = PullResponse.from_ext(answer.ext)
+        if found.max_offset < piece.size:
+            raise Refused(
+                ResponseCode.SERVICE_NOT_AVAILABLE,
+                f"{piece.group} shows {found.max_offset} of its {piece.size} messages of this queue: try again",
+            )
+        return piece.start + found.next_begin_offset, renumbered(answer.body, header.queue_id, piece.start)
+
+    def _end(self, info: LogicalTopicPut, queue: int) -> int:
+        return info.mapping.end(queue, self._store.queues.next_offset(info.open_key(queue)))
+
+    def _touched(self, keys: Mapping[int, int]) -> None:
+        for key in keys if self._held else ():
+            if key in self._held:
+                self._held.pop(key).set()
+
+    def wake(self) -> None:
+        """Let all held pulls look again."""
+        self._touched(dict.fromkeys(self._held, 0))
+
+    def _accounts_changed(self) -> None:
+        self._accounts += 1
+
+    # --- single pieces
+
+    async def _ask_piece(self, piece: Piece, code: int, ext: Mapping[str, str]) -> Command:
+        which = {"queueId": str(piece.queue), "generation": str(piece.generation), "lo": "false"}
+        command = Command(code=code, ext={**ext, **which})
+        if piece.group == self._config.broker_name:
+            return await self._of_piece(command)
+        return await self._homes.ask(ext["topic"], piece.group, command)
+
+    async def _of_piece(self, command: Command) -> Command:
+        """Answer a question about one physical queue of this group."""
+        named = GetMinOffsetHeader.from_ext(command.ext)
+        info = await self._homes.topic(named.topic)
+        _, piece = info.mapping.pieces.get(named.queue_id, (0, None))
+        if piece is None or piece.generation != LogicalHeader.from_ext(command.ext).generation:
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"{info.mapping.group} does not have this piece of {info.name}")
+        key = key_of(info.tid, named.queue_id)
+        first, end = self._store.queues.first_offset(key), self._store.queues.next_offset(key)
+        match command.code:
+            case Code.PULL_MESSAGE:
+                return await self._records(PullHeader.from_ext(command.ext), key, first, end)
+            case Code.GET_MIN_OFFSET:
+                return _ok(offset=first)
+            case Code.SEARCH_OFFSET_BY_TIMESTAMP:
+                when_ms = SearchOffsetHeader.from_ext(command.ext).timestamp
+                return _ok(offset=await self._store.offset_by_time(key, when_ms))
+            case Code.GET_EARLIEST_MSG_STORETIME:
+                return _ok(timestamp=await self._store.earliest_store_time(key))
+            case Code.QUERY_CONSUMER_OFFSET:
+                return _ok(offset=0 if await self._serving.first.ask(info.name, key) else -1)
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"request {command.code} is for logical queues: leave `lo` out")
+
+    async def _records(self, header: PullHeader, key: int, first: int, end: int) -> Command:
+        offset, body = max(header.queue_offset, first), b""
+        if offset < end:
+            wanted = self._serving.pulls.selection(header)
+            asked = key, offset, header.max_msg_nums, header.max_msg_bytes or 0, wanted.codes, wanted.test
+            found = self._store.get(*asked)
+            if isinstance(found, NeedDisk):
+                try:
+                    found = await self._store.get_from_disk(*asked)
+                except LookupError:
+                    raise Refused(ResponseCode.SYSTEM_BUSY, "these messages have just expired: pull again") from None
+            offset, body = found.next_offset, b"".join(found.parts)
+            self._counters.get_messages += found.count
+            self._counters.get_bytes += len(body)
+        ext = PullResponse(next_begin_offset=offset, min_offset=first, max_offset=end).to_ext()
+        return Command(code=ResponseCode.SUCCESS, ext=ext, body=body)
+
+    async def first_with(self, topic: str, chain: Chain, since_ms: int | None = None) -> tuple[Piece, int]:
+        """The piece and logical offset of the first message that is kept, or stored since a time; else the end."""
+        code = Code.GET_MIN_OFFSET if since_ms is None else Code.SEARCH_OFFSET_BY_TIMESTAMP
+        pieces = [piece for piece in chain if piece.start != UNDECIDED]
+        offset = 0
+        for piece in pieces:
+            offset = piece.size
+            if piece.size == OPEN or piece.sealed_ms >= (since_ms or 0):
+                answer = await self._ask_piece(piece, code, {"topic": topic, "timestamp": str(since_ms or 0)})
+                offset = int(succeeded(answer).ext["offset"])
+            if offset < piece.size:
+                break
+        return piece, piece.start + offset
+
+    # --- offsets
+
+    async def _offsets(self, request: Request) -> Command:
+        """Codes 14, 15 and 29 to 32."""
+        code, named = request.command.code, GetMinOffsetHeader.from_ext(request.ext)
+        if code != Code.UPDATE_CONSUMER_OFFSET:
+            await self._replicator.barrier()
+        if not LogicalHeader.from_ext(request.ext).lo:
+            return await self._of_piece(request.command)
+        queue = named.queue_id
+        info = await self._homes.at_rest(named.topic, queue)
+        chain = info.mapping.at_home.get(queue)
+        if chain is None:
+            return await self._homes.pass_home(request, info, queue)
+        match code:
+            case Code.UPDATE_CONSUMER_OFFSET:
+                caught, header = _Caught.of(request), UpdateOffsetHeader.from_ext(request.ext)
+                return await caught.answer(self._serving.commits.take(Typed(code=code, header=header), caught))
+            case Code.QUERY_CONSUMER_OFFSET:
+                return await self._committed(QueryOffsetHeader.from_ext(request.ext), info, chain)
+            case Code.GET_MAX_OFFSET:
+                return _ok(offset=self._end(info, queue))
+            case Code.SEARCH_OFFSET_BY_TIMESTAMP:
+                return _ok(offset=await self._search(SearchOffsetHeader.from_ext(request.ext), chain))
+        piece, first = await self.first_with(info.name, chain)
+        return _ok(offset=first) if code == Code.GET_MIN_OFFSET else await self._ask_piece(piece, code, request.ext)
+
+    async def _search(self, header: SearchOffsetHeader, chain: Chain) -> int:
+        if header.boundary_type.upper() != "UPPER":
+            return (await self.first_with(header.topic, chain, header.timestamp))[1]
+        piece, after = await self.first_with(header.topic, chain, header.timestamp + 1)
+        if after == piece.start:
+            after = max((each.end for each in chain[: chain.index(piece)] if each.size), default=after)
+        return max(after - 1, (await self.first_with(header.topic, chain))[1])
+
+    async def _committed(self, header: QueryOffsetHeader, info: LogicalTopicPut, chain: Chain) -> Command:
+        group = self._state.groups.get(header.consumer_group)
+        offset = self._state.offsets.get(group.gid, key_of(info.tid, header.queue_id)) if group else None
+        if offset is not None:
+            return _ok(offset=offset)
+        if header.set_zero_if_not_found and chain[0].start == 0:
+            young = succeeded(await self._ask_piece(chain[0], Code.QUERY_CONSUMER_OFFSET, header.to_ext()))
+            if young.ext["offset"] == "0":
+                return young
+        raise Refused(ResponseCode.QUERY_NOT_FOUND, f"{header.consumer_group} has no offset in this queue yet")
+
+    async def _reset(self, request: Request) -> Command:
+        """Code 222: of the queues at home here, since tools ask every group; or of the one that is named."""
+        header = ResetOffsetHeader.from_ext(request.ext)
+        info = await self._homes.at_rest(header.topic, max(0, header.queue_id))
+        if header.queue_id >= 0 and header.queue_id not in info.mapping.at_home:
+            return await self._homes.pass_home(request, info, header.queue_id)
+        group = self._intake.ensure_group(header.group)
+        targets: dict[int, int] = {}
+        for queue in info.mapping.at_home if header.queue_id < 0 else (header.queue_id,):
+            target = end = self._end(info, queue)
+            if header.offset is not None and header.offset >= 0:
+                target = header.offset
+                if target > end:
+                    raise Refused(ResponseCode.INVALID_PARAMETER, f"offset {target}: queue {queue} ends at {end}")
+            elif header.timestamp >= 0:
+                _, target = await self.first_with(info.name, info.mapping.at_home[queue], header.timestamp)
+            held = self._state.offsets.get(group.gid, key_of(info.tid, queue))
+            if header.is_force or held is None or target < held:
+                targets[queue] = target
+        if await self._homes.topic(info.name) is not info or info.mapping.leaving:
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queues of {info.name} are being moved: try again")
+        keys = {key_of(info.tid, queue): target for queue, target in targets.items()}
+        await self._serving.resets.apply(group, keys, request.reply.peer, timestamp=header.timestamp)
+        table = {MQ(brokerName=LOGICAL_GROUP, queueId=queue, topic=info.name): at for queue, at in targets.items()}
+        return Command(code=ResponseCode.SUCCESS, body=reset_body(table))
+
+    # --- locks, and messages that come back
+
+    async def _locks(self, request: Request) -> Command:
+        """Codes 41 and 42, each queue at its home. All or a refusal: a queue that is left out counts as lost."""
+        body = LockRequest.from_json(request.command.body)
+        here: list[MQ] = []
+        away: dict[tuple[str, str], list[MQ]] = {}
+        for mq in body.mqSet:
+            info = await self._homes.at_rest(mq.topic, mq.queueId) if mq.brokerName == LOGICAL_GROUP else None
+            if info is None or mq.queueId in info.mapping.at_home:
+                here.append(mq)
+            else:
+                home = await self._homes.next_home(info, mq.queueId, shortcut="hops" not in request.ext)
+                away.setdefault((mq.topic, home), []).append(mq)
+        locking = request.command.code == Code.LOCK_BATCH_MQ
+        owned = await self._serving.consumers.change_locks(replace(body, mqSet=here), locking=locking)
+        for (topic, home), queues in away.items():
+            part = Request(replace(request.command, body=replace(body, mqSet=queues).to_json()), request.reply)
+            owned += LockResponse.from_json(succeeded(await self._homes.pass_on(part, topic, home)).body).lockOKMQSet
+        return Command(code=ResponseCode.SUCCESS, body=LockResponse(lockOKMQSet=owned).to_json())
+
+    async def _send_back(self, request: Request) -> Command:
+        """Code 36 names a position, and the client does not know in which group's log: the message's id decides."""
+        header = SendBackHeader.from_ext(request.ext)
+        if await self._serving.send_back.has(header):
+            caught = _Caught.of(request)
+            self._intake.ensure_group(header.group)
+            return await caught.answer(await self._serving.send_back.take(Request(request.command, caught), header))
+        refusal = Refused(ResponseCode.NO_MESSAGE, f"message {header.origin_msg_id} is not kept any more")
+        for each in (await self._homes.route(header.origin_topic)).brokerDatas if "hops" not in request.ext else ():
+            if each.brokerName != self._config.broker_name:
+                try:
+                    return succeeded(await self._homes.pass_on(request, header.origin_topic, each.brokerName))
+                except Refused as error:
+                    refusal = refusal if error.code == ResponseCode.NO_MESSAGE else error
+        raise refusal

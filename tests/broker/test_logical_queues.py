@@ -1,0 +1,339 @@
+"""Logical queues as users and operators meet them, in a simulated cluster of three groups."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from datetime import timedelta
+
+import msgspec
+import pytest
+import trio
+from hypothesis import given
+from hypothesis import strategies as st
+
+from broker.features.admin.moves import Moves
+from broker.metadata.state import GroupState
+from broker.server.request import Refused
+from trimq import Client, Message, Queue, Received, Start, Tag
+from trimq.backup.cluster import look
+from trimq.cli.admin.session import Session
+from trimq.cli.admin.spread import Drain, Placement, even_shares
+from trimq.client.model import from_ms
+from trimq.client.requests import BrokerApi
+from trimq.errors import BadRequest, BrokerError, NoRoute
+from trimq.message.names import LOGICAL_GROUP
+from trimq.remoting.client import open_remoting_client
+from trimq.sim import SimSettings, Simulation, run_simulation
+from trimq.sim.cluster import CLIENT_IP, NAMESRV, SimClock
+from trimq.wire.body.route import MappingDetail, MappingItem, TopicRouteData
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.headers.admin import CreateTopicHeader
+from trimq.wire.headers.send import SendHeader
+from trimq.wire.signature import Credentials
+
+A, B, C = "broker-a", "broker-b", "broker-c"
+Q = Queue("T", LOGICAL_GROUP, 0)
+
+
+class Site:
+    """A cluster whose topic T has one logical queue, in group A."""
+
+    def __init__(self, sim: Simulation, mq: Client) -> None:
+        self.sim, self.mq = sim, mq
+        self.session = Session(mq.instance.remoting, NAMESRV)
+        self.api = BrokerApi(mq.instance)
+
+    async def place(self, *homes: str) -> None:
+        await (await Placement.of(self.session, "T")).change(dict(enumerate(homes)))
+
+    async def send(self, numbers: Iterable[int]) -> list[int]:
+        async with self.mq.producer() as producer:
+            return [
+                (await producer.send(Message(topic="T", body=b"%d" % n, tag=f"t{n % 2}"), queue=Q)).offset
+                for n in numbers
+            ]
+
+    async def read(self) -> list[tuple[int, int]]:
+        """Offset and number of each message."""
+        async with self.sim.client() as mq, mq.pull() as reader:
+            return [(each.offset, int(each.body)) async for each in reader.iterate("T")]
+
+    async def ask(self, group: str, code: int, ext: dict[str, str], body: bytes = b"") -> Command:
+        return await self.session.ask((await self.session.leaders())[group], code, ext, body)
+
+    async def as_mqadmin(self, group: str, *chain: MappingItem, epoch: int = 100, total: int = 1) -> None:
+        header = CreateTopicHeader(topic="T", read_queue_nums=1, write_queue_nums=1, perm=6)
+        detail = MappingDetail(bname=group, epoch=epoch, hostedQueues={0: list(chain)}, topic="T", totalQueues=total)
+        await self.ask(group, RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC, header.to_ext(), detail.to_json())
+
+
+def run(test: Callable[[Site], Awaitable[None]], nodes: int = 1, account: Credentials | None = None) -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with sim.client() as mq:
+            site = Site(sim, mq)
+            if account is not None:
+                site.session.log_in(account.user, account.secret)
+            await trio.sleep(1)
+            await site.place(A)
+            await test(site)
+
+    settings = SimSettings(
+        groups=3,
+        nodes=nodes,
+        beat_ms=250,
+        election_ms=1000,
+        broker={"delay_levels_ms": (200,) * 18, "admin_allow": (CLIENT_IP,), "inner_account": account},
+    )
+    run_simulation(scenario, seed=1, settings=settings, limit_s=200)
+
+
+def simulated(test: Callable[[Site], Awaitable[None]]) -> Callable[[], None]:
+    return lambda: run(test)
+
+
+def foreign(number: int) -> Command:
+    header = SendHeader(
+        producer_group="P",
+        topic="T",
+        queue_id=0,
+        sys_flag=0,
+        born_timestamp=1,
+        properties=f"UNIQ_KEY\x01ID{number}\x02",
+    )
+    return Command(code=RequestCode.SEND_MESSAGE_V2, ext=header.to_short_ext(), body=b"%d" % number)
+
+
+@given(st.lists(st.sampled_from("abcd"), max_size=12), st.integers(0, 5), st.sets(st.sampled_from("abcd"), min_size=1))
+def test_shares_are_even_and_no_group_both_gives_and_takes(homes: list[str], more: int, groups: set[str]) -> None:
+    wanted = even_shares(dict(enumerate(homes)), len(homes) + more, sorted(groups))
+    shares = [Counter(wanted.values())[group] for group in groups]
+    assert sum(shares) == len(homes) + more
+    assert max(shares) - min(shares) <= 1
+    moved = [queue for queue, home in enumerate(homes) if wanted[queue] != home]
+    assert {homes[queue] for queue in moved}.isdisjoint(wanted[queue] for queue in moved)
+
+
+@simulated
+async def test_offsets_times_and_filters_run_through_all_pieces(site: Site) -> None:
+    times = []
+    for step, home in enumerate((B, C, A, B)):
+        await trio.sleep(0.01)
+        times.append(SimClock().wall_ms())
+        assert await site.send((2 * step, 2 * step + 1)) == [2 * step, 2 * step + 1]
+        await site.place(home)
+    assert await site.read() == [(n, n) for n in range(8)]
+    assert [await site.api.offset_at(Q, when) for when in times] == [0, 2, 4, 6]
+    async with site.mq.pull() as reader:
+        assert tuple(await reader.bounds(Q)) == (0, 8)
+        assert [each.offset async for each in reader.iterate("T", filter=Tag("t1"))] == [1, 3, 5, 7]
+    await site.api.commit("G", Q, 7)
+    assert await site.mq.admin.reset("G", "T", to=from_ms(times[1])) == {Q: 2}
+    assert [(each.queue, each.messages) for each in (await site.mq.admin.lag("G")).queues] == [(Q, 6)]
+
+
+@simulated
+async def test_offsets_and_locks_move_with_the_queue_and_survive_a_restart(site: Site) -> None:
+    await site.send(range(5))
+    await site.api.commit("G", Q, 3)
+    await trio.sleep(61)  # longer than the lease that a leader gives to the locks that it finds
+    assert await site.api.lock("G", A, [Q]) == {Q}
+    await site.place(B, C)
+    async with site.sim.client() as other:
+        assert (await other.instance.routes.route("T")).homes == (B, C)
+        assert await BrokerApi(other.instance).lock("G", B, [Q]) == frozenset()
+    assert await site.api.lock("G", A, [Q]) == {Q}
+    for replica in site.sim.nodes[0].replicas():
+        restored = GroupState()
+        restored.restore(replica.state.snapshot()())
+        assert restored.topics.logical["T"] == replica.state.topics.logical["T"]
+    await site.sim.nodes[0].kill(power=True)
+    await site.sim.heal()
+    await trio.sleep(5)
+    assert await site.api.committed("G", Q) == 3
+    assert await site.send([5]) == [5]
+
+
+@pytest.mark.parametrize("account", [None, Credentials("inner", "s3cret-of-inner")], ids=["open", "accounts"])
+def test_a_message_that_fails_comes_back_from_the_group_that_has_it(account: Credentials | None) -> None:
+    run(fail_once, account=account)
+
+
+async def fail_once(site: Site) -> None:
+    await site.send([0])
+    await site.place(B)
+    await site.send([1])
+    seen: list[bytes] = []
+
+    async def handle(message: Received) -> None:
+        seen.append(message.body)
+        if seen.count(message.body) == 1:
+            raise RuntimeError("once")
+
+    async with site.mq.subscribe("T", group="G", start=Start.FIRST) as consumer, trio.open_nursery() as nursery:
+        nursery.start_soon(consumer.run, handle)
+        assert await site.sim.until(lambda: sorted(seen) == [b"0", b"0", b"1", b"1"], 30)
+        consumer.stop()
+    assert [each.parts.counters.send_backs for each in site.sim.nodes[0].replicas()] == [1, 1, 0]
+
+
+@simulated
+async def test_a_send_that_is_repeated_after_a_move_is_stored_once(site: Site) -> None:
+    message = Message(topic="T", body=b"0")
+    async with site.mq.producer() as producer:
+        await producer.send(message)
+    async with open_remoting_client(site.sim.net.boot("10.0.9.9")) as dying:
+        await dying.invoke((await site.session.leaders())[A], foreign(1))
+        site.sim.net.kill("10.0.9.9", dark=False)
+    await site.place(B)
+    await site.place(C)
+    async with site.mq.producer() as producer:
+        receipt = await producer.send(message)
+    assert (receipt.offset, receipt.duplicate) == (0, True)
+    again = foreign(1)
+    assert (await site.ask(C, again.code, again.ext, again.body)).ext["queueOffset"] == "1"
+    assert await site.read() == [(0, 0), (1, 1)]
+
+
+@simulated
+async def test_a_client_that_knows_no_logical_queues_sees_plain_ones_at_any_group(site: Site) -> None:
+    await site.place(B, C)
+    answer = await site.session.ask_namesrv(RequestCode.GET_ROUTEINFO_BY_TOPIC, {"topic": "T"})
+    (queues,) = TopicRouteData.from_json(answer.body).queueDatas
+    assert (queues.brokerName, queues.writeQueueNums) == (LOGICAL_GROUP, 2)
+    await trio.sleep(1)
+    for number, group in enumerate((A, B, C)):
+        send = foreign(number)
+        ext = (await site.ask(group, send.code, send.ext, send.body)).ext
+        assert (ext["queueId"], ext["queueOffset"]) == ("0", str(number))
+
+
+def test_the_next_leader_finishes_a_move_that_was_broken_off(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def unreachable(*_: object) -> bool:
+        raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "the new home does not answer")
+
+    async def test(site: Site) -> None:
+        await site.send(range(3))
+        await site.api.commit("G", Q, 2)
+        with monkeypatch.context() as patch:
+            patch.setattr(Moves, "_hand_over", unreachable)
+            with pytest.raises(BrokerError, match="is being moved"):
+                await site.place(B)
+            with pytest.raises(NoRoute, match="are being moved"):
+                await site.place(C)
+            leader = site.sim.leader(A)
+            assert leader is not None
+            await leader.kill()
+        assert await site.send([3]) == [3]
+        assert await site.api.committed("G", Q) == 2
+        assert await site.read() == [(n, n) for n in range(4)]
+
+    run(test, nodes=3)
+
+
+@simulated
+async def test_an_mqadmin_that_is_broken_off_hides_nothing_for_good(site: Site) -> None:
+    chain = MappingItem(bname=A), MappingItem(bname=B, gen=1, logicOffset=-1)
+    await site.as_mqadmin(B, *chain)
+    assert await site.send([0]) == [0]
+    await site.as_mqadmin(A, *chain)
+    assert await site.send([1]) == [-1]
+    assert await site.read() == [(0, 0)]
+    with pytest.raises(BrokerError, match="does not fit"):
+        await site.as_mqadmin(B, chain[0], msgspec.structs.replace(chain[1], logicOffset=0))
+    await trio.sleep(31)
+    assert await site.read() == [(0, 0), (10_000, 1)]
+    await site.as_mqadmin(B, chain[0], msgspec.structs.replace(chain[1], logicOffset=10_000))
+    with pytest.raises(BrokerError, match="is not new"):
+        await site.as_mqadmin(A, chain[0])
+
+
+@simulated
+async def test_a_group_is_drained_only_when_everything_is_read(site: Site) -> None:
+    await site.send(range(3))
+    plain = CreateTopicHeader(topic="PLAIN", read_queue_nums=1, write_queue_nums=1, perm=6)
+    await site.ask(A, RequestCode.UPDATE_AND_CREATE_TOPIC, plain.to_ext())
+    receipt = await site.mq.send("PLAIN", b"x")
+    await site.api.commit("G", Q, 1)
+    drain = await Drain.of(site.session, A)
+    steps = await drain.close(preview=True)
+    assert steps[:2] == [f"T: queue 0 moves to {B}", f"PLAIN: is created in {B}"]
+    assert await drain.close(preview=False) == steps
+    assert [queue.group for queue in (await site.mq.admin.route("PLAIN")).write_queues] == [B]
+    await site.send([3])
+    assert await drain.left(release=True) == [
+        f"T: 2 messages of queues now in {B} not read by G",
+        "PLAIN: 1 messages not read by any consumer group",
+    ]
+    assert len(await site.read()) == 4
+    await site.api.commit("G", Q, 3)
+    await site.api.commit("G", receipt.queue, 1)
+    assert "old routes" in (await drain.finish(0))[0]
+    assert await drain.finish(60) == []
+    assert (await Drain.of(site.session, B)).others == [C]
+    await site.ask(A, RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"})
+    assert await site.read() == [(3, 3)]
+
+
+@simulated
+async def test_pieces_whose_messages_are_gone_leave_the_chain(site: Site) -> None:
+    await site.send(range(3))
+    await site.place(B)
+    await site.send([3])
+    await site.ask(A, RequestCode.PURGE_TOPIC, {"topic": "T"})
+    assert await site.read() == [(3, 3)]
+    await trio.sleep(11)
+    assert [each.bname for each in (await Placement.of(site.session, "T")).chains[0]] == [B]
+
+
+@simulated
+async def test_a_piece_that_cannot_be_read_is_an_error_and_not_skipped(site: Site) -> None:
+    await site.send([0])
+    await site.place(B)
+    await site.ask(A, RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"})
+    async with site.sim.client() as mq, mq.pull() as reader:
+        with pytest.raises(NoRoute):
+            await reader.read(Q, 0)
+
+
+@simulated
+async def test_what_logical_queues_cannot_do_is_refused(site: Site) -> None:
+    async with site.mq.producer() as producer:
+        for waits in (
+            Message(topic="T", body=b"0", delay_level=1),
+            Message(topic="T", body=b"0", delay=timedelta(hours=1)),
+        ):
+            with pytest.raises(BadRequest, match="no delayed or transactional"):
+                await producer.send(waits)
+        with pytest.raises(BadRequest, match="no atomic sends"):
+            await producer.send_atomic([Message(topic="T", body=b"0")])
+    with pytest.raises(BadRequest, match="cannot be popped"):
+        async with site.mq.pop("T", group="G"):
+            pass
+    with pytest.raises(BadRequest, match="cannot be copied"):
+        await look(site.mq)
+    send = foreign(0)
+    pop = dict.fromkeys(("queueId", "pollTime", "bornTime", "initMode"), "0")
+    resize = CreateTopicHeader(topic="T", read_queue_nums=8, write_queue_nums=8, perm=6)
+    for code, ext, body, why in (
+        (send.code, send.ext | {"i": "TRAN_MSG\x01true\x02"}, b"0", "no delayed or transactional"),
+        (send.code, send.ext | {"pid": "1", "pe": "0", "ps": "0", "pf": "0"}, b"0", "upgrade it"),
+        (send.code, send.ext | {"e": "1"}, b"0", "logical queues 0 to 0"),
+        (
+            RequestCode.POP_MESSAGE,
+            pop | {"topic": "T", "consumerGroup": "G", "maxMsgNums": "1", "invisibleTime": "30000"},
+            b"",
+            "cannot be popped",
+        ),
+        (RequestCode.UPDATE_AND_CREATE_TOPIC, resize.to_ext(), b"", "topic spread"),
+        (RequestCode.MOVE_QUEUES, {}, b'{"topic":"T","queues":[0],"to":"nowhere"}', "not registered"),
+        (RequestCode.HAND_OVER_QUEUES, {}, b'{"topic":"T","chains":{"0":[]},"readers":{},"settings":{}}', "a chain is"),
+    ):
+        with pytest.raises(BrokerError, match=why):
+            await site.ask(A, code, ext, body)
+    with pytest.raises(BrokerError, match="is older than"):
+        await site.as_mqadmin(A, MappingItem(bname=A), epoch=0)
+    with pytest.raises(BrokerError, match="1 to 1024"):
+        await site.as_mqadmin(A, MappingItem(bname=A), total=1025)
+    assert await site.send([0]) == [0]

@@ -1,0 +1,119 @@
+"""Strict order on logical queues that move between groups, while groups are drained and commands are broken off.
+
+Beside what `Ordered` judges, a second topic takes bursts and is read whole in the end: every acknowledged message is
+there once, at the offset of its receipt, in the order of the calls. That one is never released from a drained group.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import AsyncExitStack
+from typing import Any, ClassVar
+
+import trio
+
+from tests.sim.features.ordered import Ordered
+from tests.sim.world import NAMESRV, World
+from trimq import Message, Producer, Queue, Receipt, Received
+from trimq.cli.admin.session import Session
+from trimq.cli.admin.spread import Drain, Placement, even_shares
+from trimq.sim.cluster import CLIENT_IP
+
+__all__ = ["Moves"]
+
+BURSTS = "f-moves-bursts"
+QUEUES = 2
+
+
+class Moves(Ordered):
+    name: ClassVar[str] = "moves"
+    states: ClassVar[tuple[str, ...]] = ("queue moved", "move broken off", "group drained")
+    broker: ClassVar[Mapping[str, Any]] = {"admin_allow": (CLIENT_IP,)}
+
+    def __init__(self, world: World, stack: AsyncExitStack) -> None:
+        super().__init__(world, stack)
+        self._receipts: dict[int, Receipt] = {}
+        self._repeated: set[int] = set()  # membership only
+        self._count = 0
+        self._found: list[Received] = []
+
+    async def open(self) -> None:
+        self.mq = await self.client()
+        self._session = Session(self.mq.instance.remoting, NAMESRV)
+        for topic in (self.topic, BURSTS):
+            await self.firmly(self._place, topic, even_shares({}, QUEUES, self.world.groups))
+
+    async def _place(self, topic: str, homes: dict[int, str]) -> bool:
+        placement = await Placement.of(self._session, topic)
+        placement.check(self.world.groups)
+        await placement.change(placement.homes | homes)
+        return placement.homes != placement.homes | homes
+
+    async def _drain(self, group: str) -> bool:
+        others = [other for other in self.world.groups if other != group]
+        drain = Drain(self._session, group, others, [self.topic], [])
+        await drain.close(preview=False)
+        while True:
+            if not any(each.startswith(f"{self.topic}:") for each in await drain.left(release=True)):
+                return True
+            await trio.sleep(0.5)
+
+    async def run(self, readers: trio.Nursery) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(super().run, readers)
+            nursery.start_soon(self._bursts)
+            nursery.start_soon(self._operate, self.topic)
+            nursery.start_soon(self._operate, BURSTS)
+
+    async def _operate(self, topic: str) -> None:
+        rng = self.rng(f"operator/{topic}")
+        while await self.pause(rng):
+            group = rng.choice(self.world.groups)
+            with trio.move_on_after(rng.choice((rng.uniform(0, 0.2), 8.0, 8.0))) as command:
+                if topic == self.topic and rng.random() < 0.3:
+                    self.reached("group drained", bool(await self.tried(self._drain, group)))
+                else:
+                    self.reached(
+                        "queue moved", bool(await self.tried(self._place, topic, {rng.randrange(QUEUES): group}))
+                    )
+            self.reached("move broken off", command.cancelled_caught)
+
+    async def _bursts(self) -> None:
+        rng = self.rng("bursts")
+        async with self.mq.producer("sim-bursts", auto_batch=rng.random() < 0.5) as producer:
+            queues = await self.firmly(producer.queues, BURSTS)
+            await self._send(producer, queues[0], 60.0)  # first sends wait for the route, in any order
+            while await self.pause(rng):
+                async with trio.open_nursery() as burst:
+                    for _ in range(rng.choice((1, 4, 12))):
+                        burst.start_soon(self._send, producer, rng.choice(queues), rng.choice((0.3, 10.0)))
+                        await trio.sleep(rng.random() * 0.01)
+
+    async def _send(self, producer: Producer, queue: Queue, patience_s: float) -> None:
+        number, self._count = self._count, self._count + 1
+        message, receipt = Message(topic=BURSTS, body=b"%d" % number), None
+        with trio.move_on_after(patience_s):
+            receipt = await self.tried(producer.send, message, queue=queue)
+        if receipt is None:
+            self._repeated.add(number)
+        self._receipts[number] = receipt or await self.store(producer, message, queue)
+
+    async def finish(self) -> None:
+        await super().finish()
+        for topic in (self.topic, BURSTS):
+            await self.firmly(Placement.of, self._session, topic)  # every move has ended, with one home
+        self._found = await self.read(self.mq, BURSTS)
+
+    def judge(self) -> list[str]:
+        places = {int(each.body): (each.queue, each.offset) for each in self._found}
+        twice = [body for body, count in Counter(each.body for each in self._found).items() if count > 1]
+        lost = [number for number, each in self._receipts.items() if places.get(number) != (each.queue, each.offset)]
+        order = [(queue, number) for number, (queue, _) in places.items() if number not in self._repeated]
+        swapped = [found for found, due in zip(order, sorted(order), strict=True) if found != due]
+        return [
+            *super().judge(),
+            *self.missing("twice", twice, "messages stored twice"),
+            *self.missing("lost", lost, "messages not where their receipts say"),
+            *self.missing("swap", swapped, "messages not in the order of their sends"),
+        ]

@@ -1,0 +1,395 @@
+"""`trimq admin topic` and `group drain`: logical queues over replica groups that come and go.
+
+The commands keep no state. Each looks at what the groups have and asks for what is missing, and the brokers finish
+every move that has begun: so a command that was broken off is simply run again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import click
+import trio
+
+from trimq.cli.admin.session import Session, cluster_option, leader_of, open_session
+from trimq.cli.admin.topic import queue_offsets
+from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async
+from trimq.errors import BadRequest, NoRoute
+from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
+from trimq.wire.body.base import decode_body
+from trimq.wire.body.route import MappingDetail, MappingItem
+from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX, MoveQueues, TopicConfig, TopicConfigTable
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.admin import CreateTopicHeader
+
+__all__ = ["Drain", "Placement", "drain", "even_shares", "topic"]
+
+_READ, _WRITE = 4, 2
+AGAIN_S = 0.25
+QUIET_S = 35.0
+"""Producers of plain topics go by routes that are up to 30 s old."""
+
+_yes = click.option("--yes", is_flag=True, help="Do it; without, only say what would be done.")
+
+
+def even_shares(homes: Mapping[int, str], total: int, groups: Sequence[str]) -> dict[int, str]:
+    """A group for each of `total` queues: shares that differ by one at most, reached with the fewest moves."""
+    has = Counter(homes.values())
+    fullest = sorted(set(groups), key=lambda group: (-has[group], group))
+    room = Counter({group: len(range(at, total, len(fullest))) for at, group in enumerate(fullest)})
+    wanted: dict[int, str] = {}
+    for queue, group in sorted(homes.items()):
+        if room[group]:
+            room[group] -= 1
+            wanted[queue] = group
+    free = room.elements()
+    return {queue: wanted.get(queue) or next(free) for queue in range(total)}
+
+
+async def _leaders(session: Session) -> dict[str, str]:
+    """An address of every group. Where nobody leads at the moment, another replica waits for the leader."""
+    groups = sorted((await session.cluster()).brokerAddrTable.items())
+    return {name: leader_of(each) or min(each.brokerAddrs.values()) for name, each in groups}
+
+
+async def _not_drained(session: Session, groups: Sequence[str]) -> list[str]:
+    """Every group has a topic of its own name. That is read only where the group is to take no messages."""
+    routes = {group: await session.route(group) for group in sorted(groups)}
+    return [
+        group
+        for group, route in routes.items()
+        if route is None or not any(each.perm & (_READ | _WRITE) == _READ for each in route.queueDatas)
+    ]
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """Where the logical queues of a topic are, as the groups themselves say it."""
+
+    session: Session
+    topic: str
+    leaders: Mapping[str, str]
+    configs: Mapping[str, TopicConfig]
+    """Of the groups that have the topic."""
+    chains: Mapping[int, Sequence[MappingItem]]
+    epoch: int
+
+    @classmethod
+    async def of(cls, session: Session, topic: str) -> Placement:
+        """Raises unless every queue has exactly one home. A topic that does not exist has no queues."""
+        check_topic(topic)
+        leaders = await _leaders(session)
+        configs: dict[str, TopicConfig] = {}
+        details: list[MappingDetail] = []
+        ok = ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST
+        for group, address in leaders.items():
+            answer = await session.ask(address, RequestCode.GET_TOPIC_CONFIG, {"topic": topic, "lo": "true"}, ok=ok)
+            if answer.code == ResponseCode.SUCCESS:
+                config = configs[group] = TopicConfig.from_json(answer.body)
+                if not isinstance(config.mappingDetail, MappingDetail):
+                    raise BadRequest(
+                        f"{topic} has plain queues in {group}", advice="choose another name, or delete it there"
+                    )
+                details.append(config.mappingDetail)
+        claims = Counter(queue for detail in details for queue in detail.hostedQueues)
+        total = max((detail.totalQueues for detail in details), default=0)
+        if unclear := [str(queue) for queue in range(total) if claims[queue] != 1]:
+            raise NoRoute(
+                f"queues {', '.join(unclear)} of {topic} are being moved, or their replica group is down",
+                advice="a move ends by itself while both groups run: try again",
+            )
+        chains = {queue: chain for detail in details for queue, chain in detail.hostedQueues.items()}
+        epoch = max((detail.epoch for detail in details), default=0)
+        return cls(session, topic, leaders, configs, dict(sorted(chains.items())), epoch)
+
+    @property
+    def homes(self) -> dict[int, str]:
+        return {queue: chain[-1].bname for queue, chain in self.chains.items()}
+
+    def check(self, groups: Sequence[str]) -> None:
+        """Raises `NoRoute` unless these are groups that run."""
+        if not groups or not self.leaders.keys() >= set(groups):
+            unknown = ", ".join(sorted(set(groups) - self.leaders.keys())) or "for the queues"
+            raise NoRoute(f"there is no replica group {unknown}", advice=f"known: {', '.join(self.leaders) or 'none'}")
+
+    async def change(self, wanted: Mapping[int, str]) -> None:
+        """Give every queue this home; those beyond the present ones are created."""
+        homes = self.homes
+        new = range(len(homes), len(wanted))
+        # One entry of one group makes all new queues: either they exist or they do not.
+        first = homes.get(0) or wanted[0]
+        await self._tell(first, len(wanted), new)
+        homes |= dict.fromkeys(new, first)
+        for group in sorted({*self.configs, *wanted.values()} - {first}):
+            await self._tell(group, len(wanted), range(0))
+        for old, to in sorted({(homes[queue], to) for queue, to in wanted.items() if homes[queue] != to}):
+            queues = [queue for queue in wanted if (homes[queue], wanted[queue]) == (old, to)]
+            body = MoveQueues(topic=self.topic, queues=queues, to=to).to_json()
+            await self.session.ask(self.leaders[old], RequestCode.MOVE_QUEUES, {"topic": self.topic}, body)
+
+    async def _tell(self, group: str, total: int, new: range) -> None:
+        used = self.configs[group].writeQueueNums if group in self.configs else 0
+        hosted = {queue: [MappingItem(bname=group, queueId=used + at)] for at, queue in enumerate(new)}
+        detail = MappingDetail(
+            bname=group, epoch=self.epoch + 1, hostedQueues=hosted, topic=self.topic, totalQueues=total
+        )
+        like = next(iter(self.configs.values()), TopicConfig(topicName=self.topic))
+        header = _header(like, used + len(new), used + len(new), like.perm)
+        await self.session.ask(
+            self.leaders[group], RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC, header, detail.to_json()
+        )
+        if like.attributes and group not in self.configs:  # limits of its retention, for example
+            await self.session.ask(self.leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+
+
+def _header(like: TopicConfig, read: int, write: int, perm: int) -> dict[str, str]:
+    return CreateTopicHeader(
+        topic=like.topicName,
+        read_queue_nums=read,
+        write_queue_nums=write,
+        perm=perm,
+        topic_filter_type=like.topicFilterType,
+        topic_sys_flag=like.topicSysFlag,
+        order=like.order,
+        attributes=",".join(f"+{name}={value}" for name, value in like.attributes.items()),
+    ).to_ext()
+
+
+@dataclass(frozen=True, slots=True)
+class Drain:
+    """Empties one replica group."""
+
+    session: Session
+    group: str
+    others: Sequence[str]
+    logical: Sequence[str]
+    plain: Sequence[TopicConfig]
+    """The topics that producers send to, the template of new ones, and the one of the group's name."""
+
+    @classmethod
+    async def of(cls, session: Session, group: str, to: Sequence[str] = ()) -> Drain:
+        known = (await session.cluster()).brokerAddrTable
+        if unknown := sorted({group, *to} - known.keys()):
+            raise NoRoute(f"there is no replica group {', '.join(unknown)}", advice=f"known: {', '.join(known)}")
+        cluster = known[group].cluster
+        others = [
+            name
+            for name in to or await _not_drained(session, list(known))
+            if name != group and known[name].cluster == cluster
+        ]
+        if not others:
+            raise BadRequest(f"no other group of {cluster} could take the work of {group}", advice="add one first")
+        answer = await session.ask((await _leaders(session))[group], RequestCode.GET_ALL_TOPIC_CONFIG)
+        table = TopicConfigTable.from_json(answer.body)
+        logical = sorted(table.topicQueueMappingInfoMap or ())
+        plain = [
+            config
+            for name, config in sorted(table.topicConfigTable.items())
+            if name in (DEFAULT_TOPIC, group)
+            or (holds_work(name, cluster, group) and not is_derived(name) and name not in logical)
+        ]
+        return cls(session, group, others, logical, plain)
+
+    async def close(self, *, preview: bool) -> list[str]:
+        """Have new messages go to the other groups; returns what that takes, in sentences."""
+        steps: list[str] = []
+        for name in self.logical:
+            placement = await Placement.of(self.session, name)
+            wanted = placement.homes
+            for queue in [queue for queue, home in wanted.items() if home == self.group]:
+                wanted[queue] = min(self.others, key=Counter(wanted.values()).__getitem__)
+                steps.append(f"{name}: queue {queue} moves to {wanted[queue]}")
+            if not preview and wanted != placement.homes:
+                await placement.change(wanted)
+        leaders = await _leaders(self.session)
+        for config in [config for config in self.plain if config.perm & _WRITE]:
+            name, perms = config.topicName, {self.group: config.perm & ~_WRITE}
+            route = await self.session.route(name)
+            having = {each.brokerName: each.perm for each in route.queueDatas} if route else {}
+            if name not in (DEFAULT_TOPIC, self.group) and not any(
+                having.get(other, 0) & _WRITE for other in self.others
+            ):
+                heir = next((other for other in self.others if other not in having), None)
+                if heir is None:
+                    raise BadRequest(f"no other group takes messages of {name}", advice="see updateTopicPerm")
+                perms = {heir: config.perm, **perms}
+                steps.append(f"{name}: is created in {heir}")
+            steps.append(f"{name}: becomes read only in {self.group}")
+            for group, perm in () if preview else perms.items():
+                header = _header(config, config.readQueueNums, config.writeQueueNums, perm)
+                await self.session.ask(leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+        return steps
+
+    async def left(self, *, release: bool = False) -> list[str]:
+        """What would be lost with the group. `release`: logical queues let go of what was read of them there."""
+        left: list[str] = []
+        for name in self.logical:
+            placement = await Placement.of(self.session, name)
+            chains = [chain for chain in placement.chains.values() if any(each.bname == self.group for each in chain)]
+            for home in sorted({chain[-1].bname for chain in chains}):
+                ext = {"topic": name, "group": self.group, "preview": str(not release).lower()}
+                said = (await self.session.ask(placement.leaders[home], RequestCode.RELEASE_PIECES, ext)).ext
+                if int(said["unread"]):
+                    left.append(f"{name}: {said['unread']} messages of queues now in {home} not read by {said['by']}")
+        # Last, since a message that fails at its consumer is retried from the group that has it.
+        answer = await self.session.ask(await self._address(), RequestCode.LIST_LEFTOVERS)
+        return left + decode_body(answer.body, list[str])
+
+    async def finish(self, wait_s: float, tell: Callable[[list[str]], None] = lambda _: None) -> list[str]:
+        """Wait until nothing is left, then release the group. Returns what is left after `wait_s`."""
+        deadline = trio.current_time() + wait_s
+        ends: list[object] = []
+        quiet_at = 0.0
+        while True:
+            address = await self._address()
+            names = [config.topicName for config in self.plain if config.topicName not in (DEFAULT_TOPIC, self.group)]
+            now: list[object] = [await queue_offsets(self.session, name, address) for name in names]
+            if now != ends:
+                ends, quiet_at = now, trio.current_time() + QUIET_S
+            left = await self.left()
+            if trio.current_time() < quiet_at:
+                left.append(f"producers may have old routes: plain topics have to get no message for {QUIET_S:g} s")
+            left = left or await self.left(release=True)
+            if not left or trio.current_time() >= deadline:
+                return left
+            tell(left)
+            await trio.sleep(AGAIN_S)
+
+    async def _address(self) -> str:
+        address = (await _leaders(self.session)).get(self.group)
+        if address is None:
+            raise NoRoute(f"{self.group} has gone before it was drained", advice="start it again")
+        return address
+
+
+@click.group("topic")
+def topic() -> None:
+    """Topics with logical queues, which move between replica groups without a message being copied."""
+
+
+@topic.command("spread")
+@namesrv_option
+@click.option("-t", "--topic", "name", required=True)
+@click.option("-q", "--queues", type=click.IntRange(1, LOGICAL_QUEUES_MAX), help="Create it with so many, or add some.")
+@click.option(
+    "-g", "--group", "groups", multiple=True, help="Over these replica groups.  [default: all but drained ones]"
+)
+@cluster_option
+@_yes
+@json_option
+def spread(
+    namesrv: str, name: str, queues: int | None, groups: Sequence[str], cluster: str | None, yes: bool, as_json: bool
+) -> None:
+    """Create logical queues, or share them out evenly with the fewest moves."""
+
+    async def run() -> None:
+        async with open_session(namesrv) as session:
+            placement = await Placement.of(session, name)
+            has = len(placement.chains)
+            if not has and queues is None:
+                raise NoRoute(f"there is no topic {name}", advice="create it with --queues N")
+            if queues is not None and queues < has:
+                raise BadRequest(
+                    f"{name} has {has} logical queues, and their number never falls",
+                    advice="-g puts them into fewer groups",
+                )
+            clusters = (await session.cluster(cluster)).clusterAddrTable
+            if not groups and cluster is None and len(clusters) > 1:
+                raise NoRoute(f"there are {len(clusters)} clusters: {', '.join(clusters)}", advice="choose one with -c")
+            chosen = groups or await _not_drained(session, clusters[cluster] if cluster else list(placement.leaders))
+            placement.check(chosen)
+            await _carry_out(placement, even_shares(placement.homes, queues or has, chosen), yes, as_json)
+
+    run_async(run)
+
+
+@topic.command("move")
+@namesrv_option
+@click.option("-t", "--topic", "name", required=True)
+@click.option("-q", "--queue", type=click.IntRange(0), required=True)
+@click.option("--to", required=True, metavar="GROUP")
+@_yes
+@json_option
+def move(namesrv: str, name: str, queue: int, to: str, yes: bool, as_json: bool) -> None:
+    """Move one logical queue to another replica group."""
+
+    async def run() -> None:
+        async with open_session(namesrv) as session:
+            placement = await Placement.of(session, name)
+            placement.check([to])
+            if queue not in placement.chains:
+                raise NoRoute(
+                    f"{name} has no logical queue {queue}", advice=f"trimq admin topic spread -t {name} lists them"
+                )
+            await _carry_out(placement, {**placement.homes, queue: to}, yes, as_json)
+
+    run_async(run)
+
+
+async def _carry_out(placement: Placement, wanted: Mapping[int, str], yes: bool, as_json: bool) -> None:
+    homes, began = placement.homes, trio.current_time()
+    if yes:
+        await placement.change(wanted)
+        route = await placement.session.route(placement.topic)
+        if route is not None and not route.logical_queues:
+            fail(f"the name server shows {placement.topic} as a plain topic: upgrade it before any client begins")
+    older = {queue: sorted({each.bname for each in chain[:-1]}) for queue, chain in placement.chains.items()}
+    if as_json:
+        rows = [{"queue": q, "from": homes.get(q), "to": to, "older": older.get(q, [])} for q, to in wanted.items()]
+        print_json({"topic": placement.topic, "done": yes, "queues": rows})
+        return
+    print_table(
+        ["queue", "group", "goes to", "older messages in"],
+        [
+            [q, homes.get(q, "(new)"), "" if to == homes.get(q) else to, " ".join(older.get(q, ()))]
+            for q, to in wanted.items()
+        ],
+    )
+    new, moves = len(wanted) - len(homes), sum(wanted[queue] != home for queue, home in homes.items())
+    if yes:
+        click.echo(f"{new} created, {moves} moved, in {trio.current_time() - began:.2f} s")
+    else:
+        click.echo(f"{new} to create, {moves} to move" + (": --yes does it" if new or moves else ""))
+
+
+@click.command("drain")
+@namesrv_option
+@click.option("-g", "--group", required=True, metavar="NAME", help="The replica group (brokerName) that is to go.")
+@click.option("--to", multiple=True, metavar="GROUP", help="Who takes its work.  [default: all others of its cluster]")
+@click.option("--wait", type=click.FloatRange(0), default=600.0, show_default=True, help="Seconds for the consumers.")
+@_yes
+@json_option
+def drain(namesrv: str, group: str, to: Sequence[str], wait: float, yes: bool, as_json: bool) -> None:
+    """Empty a replica group, so that it can be stopped for good.
+
+    New messages go to the other groups. When every consumer group has read what this one has, the logical queues let
+    go of it: those messages cannot be read again. Ends with status 1 while something is left; run it again then.
+    """
+    told_at = -float("inf")
+
+    def tell(left: list[str]) -> None:
+        nonlocal told_at
+        if trio.current_time() - told_at >= 10:
+            told_at = trio.current_time()
+            click.echo(f"waiting: {'; '.join(left)}", err=True)
+
+    async def run() -> None:
+        began = trio.current_time()
+        async with open_session(namesrv) as session:
+            work = await Drain.of(session, group, to)
+            steps = await work.close(preview=not yes)
+            for step in () if as_json else steps:
+                click.echo(step)
+            left = await (work.finish(wait, tell) if yes else work.left())
+        if as_json:
+            print_json({"group": group, "steps": steps, "left": left, "drained": yes and not left})
+        elif not yes:
+            click.echo("\n".join([*(f"left now: {each}" for each in left), "nothing was changed: --yes does it"]))
+        elif not left:
+            click.echo(f"{group} is drained after {trio.current_time() - began:.1f} s: it can be stopped")
+        if yes and left:
+            fail(f"{group} is not drained, keep it running: {'; '.join(left)}")
+
+    run_async(run)
