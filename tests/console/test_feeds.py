@@ -8,7 +8,7 @@ import trio
 import trio.lowlevel
 import trio.testing
 
-from trimq.console.feeds import Feed, Feeds
+from trimq.console.feeds import Feed, Feeds, News
 from trimq.errors import NoRoute
 
 pytestmark = pytest.mark.trio
@@ -45,13 +45,14 @@ async def test_news_bring_a_reading_forward(nursery, autojump_clock):
     async def read(arguments):
         return trio.current_time() - began
 
-    async def news():
-        await trio.sleep(10)
-
-    got = []
+    got, news = [], News()
     Feeds({"a": Feed(read, 100.0, news)}, nursery).watch("a", {}, got.append)
-    await trio.sleep(15)
-    assert [round(msgspec.json.decode(each)["data"]) for each in got] == [0, 10]
+    await trio.sleep(10)
+    news.tell()
+    await trio.sleep(0.001)
+    news.tell()  # while the feed is busy with the first
+    await trio.sleep(5)
+    assert [round(msgspec.json.decode(each)["data"]) for each in got] == [0, 10, 10]
 
 
 @pytest.mark.parametrize(
@@ -59,6 +60,7 @@ async def test_news_bring_a_reading_forward(nursery, autojump_clock):
     [
         (NoRoute("no broker", advice="start one"), "no broker"),
         (ExceptionGroup("two", [NoRoute("no\nbroker"), OSError("x")]), "no broker"),
+        (KeyError("oops"), "the console failed: KeyError"),
     ],
 )
 async def test_what_went_wrong_is_a_reading_too(nursery, autojump_clock, error, said):

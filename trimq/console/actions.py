@@ -12,20 +12,24 @@ from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
+from trimq.cli.admin.consumer import progress_at, settings_at
+from trimq.cli.admin.session import in_parallel
 from trimq.client.dead_letters import Buried, Redriven
 from trimq.client.model import Message, Position, Queue, Start
 from trimq.client.routes import PERM_READ, PERM_WRITE
-from trimq.console.desk import Desk, side_by_side
+from trimq.console.accounts import Accounts
+from trimq.console.desk import Desk
+from trimq.console.drill import Drills
 from trimq.console.feeds import Arguments
 from trimq.console.pages import OWN_GROUPS, Pages, is_internal, needed, queue_of
-from trimq.errors import BadRequest
+from trimq.errors import BadRequest, Denied
 from trimq.message.names import check_group, check_topic, dlq_topic, is_derived, is_system_group, retry_topic
-from trimq.wire.body.base import Body, decode_body, encode_body
-from trimq.wire.body.stats import ConsumeStats
+from trimq.wire.body.base import encode_body
+from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.body.topic_config import SubscriptionGroupTable, TopicConfigTable
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
-from trimq.wire.headers.admin import ConsumeStatsHeader, CreateTopicHeader, TopicStatsHeader
+from trimq.wire.headers.admin import CreateTopicHeader, TopicStatsHeader
 from trimq.wire.headers.group import TransferLeaderHeader
 
 __all__ = ["Action", "Actions"]
@@ -35,25 +39,21 @@ REDRIVEN_MAX = 10_000
 """Dead letters that one press of a button sends again."""
 
 
-class _Groups(Body, frozen=True, kw_only=True):
-    """Not the typed body: what a newer broker has besides goes back to it as it was."""
-
-    subscriptionGroupTable: dict[str, dict[str, Any]] = {}  # noqa: RUF012  (msgspec gives each value a dict of its own)
-
-
 class Actions:
     """Those of one account."""
 
-    def __init__(self, desk: Desk) -> None:
+    def __init__(self, desk: Desk, drills: Drills) -> None:
+        self._drills = drills
         self._desk = desk
 
     def table(self) -> Mapping[str, Action]:
         """All of them, by name."""
         names = (
             "send create_topic preview_delete_topic delete_topic preview_reset reset enable create_group delete_group"
-            " transfer cancel_timer redrive consume set_config definitions"
+            " transfer cancel_timer redrive consume set_config definitions clone stack drill stop_drill"
         )
-        return {name: getattr(self, name) for name in names.split()}
+        owners = dict.fromkeys(names.split(), self) | dict.fromkeys(Accounts.ACTIONS, Accounts(self._desk))
+        return {name: getattr(owner, name) for name, owner in owners.items()}
 
     async def send(self, arguments: Arguments) -> object:
         """One message."""
@@ -89,7 +89,7 @@ class Actions:
             attributes=f"+message.type={kind}" if kind else "",
         )
         groups = await self._desk.groups()
-        await side_by_side(groups, partial(self._tell, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext()))
+        await in_parallel(groups, partial(self._tell, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext()))
         return {"name": name, "queues": queues, "on": groups}
 
     async def _tell(self, code: int, ext: Mapping[str, str], group: str) -> None:
@@ -110,11 +110,8 @@ class Actions:
         route = await self._desk.admin.route(name)
         for group in route.groups:
             await self._desk.ask(group.name, RequestCode.DELETE_TOPIC_IN_BROKER, ext)
-        namesrv = self._desk.client.instance.namesrv
-        for address in namesrv.addresses:  # Apache's brokers do not tell them
-            await self._desk.admin.invoke(
-                address, Command(code=RequestCode.DELETE_TOPIC_IN_NAMESRV, ext={"topic": name})
-            )
+        for address in self._desk.namesrvs:  # Apache's brokers do not tell them
+            await self._desk.admin.invoke(address, Command(code=RequestCode.DELETE_TOPIC_IN_NAMESRV, ext=ext))
         return {"name": name}
 
     # consumer groups
@@ -140,7 +137,7 @@ class Actions:
                 "moves": new - (first if now is None else now),
             }
 
-        rows = await side_by_side(await reader.queues(topic), one)
+        rows = await in_parallel(await reader.queues(topic), one)
         return {
             "rows": rows,
             "again": sum(-row["moves"] for row in rows if row["moves"] < 0),
@@ -148,13 +145,11 @@ class Actions:
         }
 
     async def _stands(self, group: str, topic: str) -> dict[Queue, int]:
-        told = await self._desk.everywhere(
-            RequestCode.GET_CONSUME_STATS, ConsumeStatsHeader(consumer_group=group, topic=topic).to_ext()
-        )
+        told = await self._desk.at_each(partial(progress_at, self._desk, group, topic))
         return {
             Queue(mq.topic, mq.brokerName, mq.queueId): each.consumerOffset
-            for answer in told.answers.values()
-            for mq, each in ConsumeStats.from_json(answer.body).offsetTable.items()
+            for part in filter(None, told.answers.values())
+            for mq, each in part.offsetTable.items()
             if mq.topic == topic
         }
 
@@ -169,29 +164,40 @@ class Actions:
         name, on = needed(arguments, "group"), arguments.get("on") == "yes"
 
         async def one(broker: str) -> bool:
-            config = await self._settings(broker, name)
-            if config is None:
+            config = await settings_at(self._desk, name, broker)
+            if not config:
                 return False
             body = encode_body({**config, "consumeEnable": on})
             await self._desk.ask(broker, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=body)
             return True
 
-        if not any(await side_by_side(await self._desk.groups(), one)):
+        if not any(await in_parallel(await self._desk.groups(), one)):
             raise BadRequest(f"consumer group {name} is not known")
         return {"enabled": on}
 
-    async def _settings(self, broker: str, group: str) -> dict[str, Any] | None:
-        """What a broker has of a consumer group."""
-        answer = await self._desk.ask(broker, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG)
-        return decode_body(answer.body, _Groups).subscriptionGroupTable.get(group)
+    async def clone(self, arguments: Arguments) -> None:
+        """Make a new group that stands where another does."""
+        source, name = needed(arguments, "group"), check_group(needed(arguments, "name"))
+        for broker in await self._desk.groups():
+            if await settings_at(self._desk, name, broker):
+                raise BadRequest(f"there is a group {name} already", advice="choose another name, or reset that group")
+        await self.create_group(arguments)
+        await self._desk.admin.clone(source, name)
+
+    async def stack(self, arguments: Arguments) -> object:
+        """What the threads or tasks of a member are doing."""
+        group, client = needed(arguments, "group"), needed(arguments, "client")
+        ext = {"consumerGroup": group, "clientId": client, "jstackEnable": "true"}
+        told = await self._desk.everywhere(RequestCode.GET_CONSUMER_RUNNING_INFO, ext)
+        return ConsumerRunningInfo.from_json(next(iter(told.answers.values())).body).stacks
 
     async def create_group(self, arguments: Arguments) -> object:
         """Make a consumer group known before its first member comes; of one that is known, only `retries` changes."""
         name = check_group(needed(arguments, "name"))
         retries = _count(arguments.get("retries") or "16", "retries", -1, 1_000)
         for broker in await self._desk.groups():
-            known = await self._settings(broker, name)
-            body = encode_body({**(known or {}), "groupName": name, "retryMaxTimes": retries})
+            known = await settings_at(self._desk, name, broker)
+            body = encode_body({**known, "groupName": name, "retryMaxTimes": retries})
             await self._desk.ask(broker, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=body)
         return {"name": name}
 
@@ -214,6 +220,21 @@ class Actions:
             group, RequestCode.TRANSFER_GROUP_LEADER, TransferLeaderHeader(group=group, node=node).to_ext()
         )
         return {"group": group, "to": node}
+
+    async def drill(self, arguments: Arguments) -> None:
+        """Begin a drill on this machine."""
+        await self._as_admin()
+        self._drills.start(arguments.get("fault", "kill"), _count(arguments.get("rounds", "3"), "rounds", 1, 20))
+
+    async def stop_drill(self, _: Arguments) -> None:
+        """End it, with its cluster."""
+        await self._as_admin()
+        self._drills.stop()
+
+    async def _as_admin(self) -> None:
+        """No broker sees a drill, so one is asked what it tells admins only. Raises `TrimqError` for all others."""
+        if self._desk.logged_in and not (await self._desk.everywhere(RequestCode.AUTH_LIST_USER)).answers:
+            raise Denied("no broker confirms that this account is an admin")
 
     async def definitions(self, arguments: Arguments) -> object:
         """All topics and consumer groups as `create_topic` and `create_group` take them."""

@@ -1,128 +1,113 @@
-"""A cluster as one account sees it: the client, and the questions that pages and actions have in common."""
+"""A cluster as one account sees it: the `Session` of `trimq admin`, on a client that follows leaders."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from functools import partial
+from typing import Any, Generic, NamedTuple, TypeVar
 
-import trio
-
+from trimq.cli.admin.consumer import connected
+from trimq.cli.admin.session import Session, in_parallel
 from trimq.client.client import Client
 from trimq.client.connection import refusal
 from trimq.client.model import Queue, Received
 from trimq.client.pull_consumer import PullConsumer
 from trimq.errors import BadRequest, BrokerError, TrimqError
 from trimq.message.names import is_derived
-from trimq.wire.body.stats import ConsumerConnection
-from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.admin import ConsumerConnectionHeader
 
-__all__ = ["NOTHING", "Desk", "Told", "side_by_side"]
-
-AT_ONCE = 32
-"""Requests that one page has under way at a time."""
-
-NOTHING = (
-    ResponseCode.SUCCESS,
-    ResponseCode.SYSTEM_ERROR,
-    ResponseCode.TOPIC_NOT_EXIST,
-    ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-    ResponseCode.CONSUMER_NOT_ONLINE,
-)
-"""Answers that mean there is nothing to tell."""
+__all__ = ["Desk", "Told"]
 
 T = TypeVar("T")
-V = TypeVar("V")
 
 
-class Told(NamedTuple):
+class Told(NamedTuple, Generic[T]):
     """What replica groups answered, by name, and why others did not."""
 
-    answers: dict[str, Command]
+    answers: dict[str, T]
     silent: dict[str, str]
 
 
-class Desk:
-    """Made by `server.open_account`."""
+class Desk(Session):
+    """Pages and actions pass it to the functions of the admin commands, so both ask a cluster alike."""
 
-    def __init__(self, client: Client, reader: PullConsumer, namesrv: str, user: str, secret: str) -> None:
+    def __init__(self, client: Client, reader: PullConsumer) -> None:
+        super().__init__(client.instance.remoting, "")
         self.client = client
         self.admin = client.admin
         self.reader = reader
         """For looking: it commits nothing."""
-        self.namesrv = namesrv
-        self.user = user
-        self.secret = secret
+
+    @property
+    def namesrvs(self) -> list[str]:
+        """Those that the client knows now: an address page may change them."""
+        return list(self.client.instance.namesrv.addresses)
+
+    async def ask(
+        self, addr: str, code: int, ext: Mapping[str, str] | None = None, body: bytes = b"", *, ok: Iterable[int] = (0,)
+    ) -> Command:
+        """`addr` may be the name of a replica group: then its leader is asked, after an election if need be."""
+        if ":" in addr:
+            return await super().ask(addr, code, ext, body, ok=ok)
+        answer = await self.client.instance.call(addr, Command(code=code, ext=dict(ext or {}), body=body))
+        if answer.code not in ok:
+            raise refusal(answer, addr)
+        return answer
 
     async def groups(self) -> list[str]:
         """Names of all replica groups."""
         return [group.name for group in (await self.admin.cluster()).groups]
 
-    async def ask(
-        self,
-        group: str,
-        code: int,
-        ext: Mapping[str, str] | None = None,
-        body: bytes = b"",
-        *,
-        ok: Iterable[int] = (ResponseCode.SUCCESS,),
-    ) -> Command:
-        """One request to a group's leader. Raises `TrimqError`."""
-        answer = await self.client.instance.call(group, Command(code=code, ext=dict(ext or {}), body=body))
-        if answer.code not in ok:
-            raise refusal(answer, group)
-        return answer
-
-    async def everywhere(self, code: int, ext: Mapping[str, str] | None = None, groups: Iterable[str] = ()) -> Told:
-        """The same request to the leaders of all groups, or of these. Raises what all of them said if none did it."""
-        names = list(groups) or await self.groups()
-        told = Told({}, {})
+    async def at_each(self, question: Callable[[str], Awaitable[T]], groups: Iterable[str] = ()) -> Told[T]:
+        """A question to all replica groups, or to these. Raises what the first said if none answered."""
+        told = Told[T]({}, {})
         failures: list[TrimqError] = []
 
         async def one(name: str) -> None:
             try:
-                told.answers[name] = await self.ask(name, code, ext)
+                told.answers[name] = await question(name)
             except TrimqError as error:
                 failures.append(error)
-                told.silent[name] = _plain(error)
+                told.silent[name] = error.remark if isinstance(error, BrokerError) and error.remark else str(error)
 
-        await side_by_side(names, one)
+        await in_parallel(list(groups) or await self.groups(), one)
         if failures and not told.answers:
             raise failures[0]
         return told
+
+    async def everywhere(
+        self, code: int, ext: Mapping[str, str] | None = None, groups: Iterable[str] = ()
+    ) -> Told[Command]:
+        """`at_each` with one request."""
+        return await self.at_each(lambda name: self.ask(name, code, ext), groups)
+
+    async def known(self, question: Callable[[str], Awaitable[T | None]], groups: Iterable[str] = ()) -> list[T]:
+        """The answers of the replica groups that have one."""
+        with suppress(TrimqError):
+            return [each for each in (await self.at_each(question, groups)).answers.values() if each is not None]
+        return []
 
     async def own_names(self) -> set[str]:
         """Names of clusters and replica groups: each has a topic of its own."""
         groups = (await self.admin.cluster()).groups
         return {group.name for group in groups} | {group.cluster for group in groups}
 
-    async def people(self, group: str) -> tuple[dict[str, dict[str, Any]], list[str]]:
+    async def people(self, group: str, at: Iterable[str] = ()) -> tuple[dict[str, dict[str, Any]], list[str]]:
         """Who is connected, by client id, and what silently loses them messages."""
-        ext = ConsumerConnectionHeader(consumer_group=group).to_ext()
-        people: dict[str, dict[str, Any]] = {}
-        warnings: set[str] = set()
-        for name in await self.groups():
-            with suppress(TrimqError):
-                answer = await self.ask(name, RequestCode.GET_CONSUMER_CONNECTION_LIST, ext, ok=NOTHING)
-                if answer.code != ResponseCode.SUCCESS:
-                    continue
-                told = ConsumerConnection.from_json(answer.body)
-                warnings |= {each for each in answer.remark.split("; ") if each}
-                for each in told.connectionSet:
-                    people[each.clientId] = {
-                        "id": each.clientId,
-                        "address": each.clientAddr,
-                        "language": each.language,
-                        "model": told.messageModel,
-                        "wants": {
-                            topic: subscription.subString
-                            for topic, subscription in told.subscriptionTable.items()
-                            if not is_derived(topic)
-                        },
-                    }
-        return people, sorted(warnings)
+        answers = await self.known(partial(connected, self, group), at)
+        people = {
+            each.clientId: {
+                "id": each.clientId,
+                "address": each.clientAddr,
+                "language": each.language,
+                "model": told.messageModel,
+                "wants": {topic: it.subString for topic, it in told.subscriptionTable.items() if not is_derived(topic)},
+            }
+            for told, _ in answers
+            for each in told.connectionSet
+        }
+        return people, sorted({each for _, remark in answers for each in remark.split("; ") if each})
 
     async def read_one(self, queue: Queue, offset: int) -> Received:
         """The message at a place of a queue. Raises `BadRequest` when there is none."""
@@ -134,23 +119,3 @@ class Desk:
             f"{queue.topic} has no message at {offset} of queue {queue.group}:{queue.id}",
             advice=f"it has those from {batch.first_offset} to {max(batch.first_offset, batch.end_offset - 1)}",
         )
-
-
-def _plain(error: TrimqError) -> str:
-    return error.remark if isinstance(error, BrokerError) and error.remark else str(error)
-
-
-async def side_by_side(items: Iterable[T], work: Callable[[T], Awaitable[V]]) -> list[V]:
-    """`work` for each item, `AT_ONCE` at a time; results in the order of the items."""
-    items = list(items)
-    found: dict[int, V] = {}
-    limit = trio.CapacityLimiter(AT_ONCE)
-
-    async def one(at: int, item: T) -> None:
-        async with limit:
-            found[at] = await work(item)
-
-    async with trio.open_nursery() as nursery:
-        for at, item in enumerate(items):
-            nursery.start_soon(one, at, item)
-    return [found[at] for at in range(len(items))]

@@ -6,6 +6,7 @@ the newest one when it has taken the one before: who is slow misses some, and no
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 
@@ -14,9 +15,11 @@ import trio
 
 from trimq.errors import TrimqError
 
-__all__ = ["READ_S", "Arguments", "Feed", "Feeds", "sentence"]
+__all__ = ["READ_S", "Arguments", "Feed", "Feeds", "News", "outcome"]
 
-LEAST_S = 0.05
+log = logging.getLogger(__name__)
+
+LEAST_S = 0.02
 """Between two readings, however much is new."""
 READ_S = 15.0
 """A reading may take so long."""
@@ -25,14 +28,25 @@ Arguments = Mapping[str, str]
 """What stands in the page's address."""
 
 
+class News:
+    """Wakes those who wait. Who takes `next` before his work misses nothing that is told during it."""
+
+    def __init__(self) -> None:
+        self.next = trio.Event()
+
+    def tell(self) -> None:
+        self.next.set()
+        self.next = trio.Event()
+
+
 @dataclass(frozen=True, slots=True)
 class Feed:
     """How to read one kind of feed."""
 
     read: Callable[[Arguments], Awaitable[object]]
     every_s: float
-    news: Callable[[], Awaitable[None]] | None = None
-    """Returns when a reading is due earlier."""
+    news: News = field(default_factory=News)
+    """Tells when a reading is due earlier."""
 
 
 @dataclass(slots=True)
@@ -82,34 +96,31 @@ class Feeds:
     async def _run(self, kind: Feed, arguments: Arguments, running: _Running) -> None:
         with running.scope:
             while True:
-                running.newest = msgspec.json.encode(await _reading(kind, arguments))
+                news = kind.news.next
+                reading: Mapping[str, object] = {"error": f"no answer within {READ_S:g} s"}
+                with trio.move_on_after(READ_S):
+                    reading = await outcome("data", kind.read(arguments))
+                running.newest = msgspec.json.encode(reading)
                 for take in list(running.watchers.values()):
                     take(running.newest)
                 await trio.sleep(LEAST_S)
                 with trio.move_on_after(kind.every_s - LEAST_S):
-                    if kind.news is not None:
-                        await kind.news()
-                    else:
-                        await trio.sleep_forever()
+                    await news.wait()
 
 
-async def _reading(kind: Feed, arguments: Arguments) -> dict[str, object]:
+async def outcome(key: str, work: Awaitable[object]) -> Mapping[str, object]:
+    """The result under `key`, or under `error` one line for people.
+
+    A mistake of the console's own is logged and told as well: it must not end the broker of `trimq standalone`.
+    """
     try:
-        with trio.fail_after(READ_S):
-            return {"data": await kind.read(arguments)}
-    except trio.TooSlowError:
-        return {"error": f"no answer within {READ_S:g} s"}
-    except (TrimqError, OSError, ValueError) as error:
-        return {"error": sentence(error)}
-    except BaseExceptionGroup as group:
-        mine, rest = group.split((TrimqError, OSError, ValueError))
-        if rest is not None or mine is None:
-            raise
-        return {"error": sentence(mine)}
-
-
-def sentence(error: BaseException) -> str:
-    """An error as one line for people."""
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return " ".join((str(error) or type(error).__name__).split())
+        return {key: await work}
+    except* Exception as group:
+        error: BaseException = group
+        while isinstance(error, BaseExceptionGroup):
+            error = error.exceptions[0]
+        text = " ".join(str(error).split()) or type(error).__name__
+        if not isinstance(error, TrimqError | OSError | ValueError):
+            log.exception("console request failed")
+            text = f"the console failed: {error!r} (its log has the traceback)"
+    return {"error": text}

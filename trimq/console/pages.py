@@ -11,35 +11,33 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 import trio
 from msgspec import to_builtins
 
+from trimq.cli.admin.broker import read_config
+from trimq.cli.admin.consumer import progress_at
+from trimq.cli.admin.session import in_parallel
+from trimq.cli.admin.topic import queue_offsets, readers_of
+from trimq.cli.admin.traffic import counted
 from trimq.client.model import Queue, Received
-from trimq.console.desk import NOTHING, Desk, side_by_side
+from trimq.console.desk import Desk
 from trimq.console.feeds import Arguments
 from trimq.errors import BadRequest, BrokerError, NoRoute, TrimqError
 from trimq.message.names import DLQ_PREFIX, dlq_topic, is_derived, is_system_group, is_system_topic
-from trimq.wire.body.base import Body, decode_body
+from trimq.wire.body.route import KVTable
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.body.stats import (
-    BrokerStatsData,
     ConsumeStats,
     ProducerTableInfo,
-    TopicStatsTable,
     read_consume_stats_list,
 )
 from trimq.wire.body.topic_config import SubscriptionGroupTable, TopicConfig, TopicConfigTable, TransactionList
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command
-from trimq.wire.headers.admin import (
-    ConsumeStatsHeader,
-    StatsDataHeader,
-    TopicStatsHeader,
-)
 
-__all__ = ["OWN_GROUPS", "Pages", "is_internal", "needed", "queue_of"]
+__all__ = ["OWN_GROUPS", "ROWS_MAX", "Pages", "is_internal", "needed", "queue_of"]
 
 ROWS_MAX = 100
 MESSAGES_MAX = 50
@@ -56,10 +54,6 @@ TIMERS_MAX = 500
 OWN_GROUPS = ("TRIMQ_REDRIVE_", "TRIMQ_PULL")
 """Consumer groups that tools of ours leave behind begin so."""
 _ID = re.compile("[0-9A-Fa-f]{32,40}")
-
-
-class _Groups(Body, frozen=True, kw_only=True):
-    groupList: list[str] = []  # noqa: RUF012  (msgspec gives each value a list of its own)
 
 
 @dataclass(slots=True)
@@ -111,7 +105,7 @@ class Pages:
                 "readers": sorted(readers.get(name, ())),
             }
 
-        return {"rows": await side_by_side(wanted[:ROWS_MAX], row), "total": len(wanted), "silent": tables.silent}
+        return {"rows": await in_parallel(wanted[:ROWS_MAX], row), "total": len(wanted), "silent": tables.silent}
 
     async def topic(self, arguments: Arguments) -> object:
         """One topic: its queues, who reads it, its settings."""
@@ -127,7 +121,7 @@ class Pages:
         if not configs:
             raise NoRoute(f"there is no topic {name}", advice="it may have been deleted")
         rate, day = await self._counted("TOPIC_PUT_NUMS", name, configs)
-        rows = await side_by_side(sorted(await self._who_reads(name, configs)), lambda group: self._reader(group, name))
+        rows = await in_parallel(sorted(await self._who_reads(name, configs)), lambda group: self._reader(group, name))
         return {
             "name": name,
             "queues": await self._offsets(name, configs),
@@ -161,47 +155,28 @@ class Pages:
         }
 
     async def _who_reads(self, topic: str, groups: Iterable[str]) -> set[str]:
-        ext = TopicStatsHeader(topic=topic).to_ext()
-        told = await self._desk.everywhere(RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, ext, groups)
-        return {name for answer in told.answers.values() for name in decode_body(answer.body, _Groups).groupList}
+        parts = await self._desk.known(partial(readers_of, self._desk, topic), groups)
+        return {name for part in parts for name in part}
 
     async def _offsets(self, topic: str, groups: Iterable[str]) -> list[dict[str, Any]]:
         """Each queue's ends, and when its last message came."""
-        ext = TopicStatsHeader(topic=topic).to_ext()
-
-        async def one(group: str) -> list[dict[str, Any]]:
-            try:
-                answer = await self._desk.ask(group, RequestCode.GET_TOPIC_STATS_INFO, ext, ok=NOTHING)
-            except TrimqError:
-                return []
-            if answer.code != ResponseCode.SUCCESS:
-                return []
-            return [
-                {
-                    "group": mq.brokerName,
-                    "id": mq.queueId,
-                    "first": each.minOffset,
-                    "end": each.maxOffset,
-                    "last": each.lastUpdateTimestamp,
-                }
-                for mq, each in TopicStatsTable.from_json(answer.body).offsetTable.items()
-            ]
-
-        parts = await side_by_side(sorted(groups), one)
-        return sorted((each for part in parts for each in part), key=lambda each: (each["group"], each["id"]))
+        rows = [
+            {
+                "group": mq.brokerName,
+                "id": mq.queueId,
+                "first": each.minOffset,
+                "end": each.maxOffset,
+                "last": each.lastUpdateTimestamp,
+            }
+            for part in await self._desk.known(partial(queue_offsets, self._desk, topic), groups)
+            for mq, each in part.items()
+        ]
+        return sorted(rows, key=lambda each: (each["group"], each["id"]))
 
     async def _counted(self, kind: str, key: str, groups: Iterable[str]) -> tuple[float, int]:
         """Messages per second over the last minute, and within a day."""
-        ext = StatsDataHeader(stats_name=kind, stats_key=key).to_ext()
-        rate, day = 0.0, 0
-        for group in groups:
-            with suppress(TrimqError):
-                answer = await self._desk.ask(group, RequestCode.VIEW_BROKER_STATS_DATA, ext, ok=NOTHING)
-                if answer.code == ResponseCode.SUCCESS:
-                    told = BrokerStatsData.from_json(answer.body)
-                    rate += told.statsMinute.tps
-                    day += told.statsDay.sum
-        return rate, day
+        parts = await self._desk.known(lambda group: counted(self._desk, kind, key, [group]), groups)
+        return sum(rate for rate, _ in parts), sum(day for _, day in parts)
 
     async def _readers(self, groups: Iterable[str]) -> dict[str, set[str]]:
         """Topic to the consumer groups that have read it."""
@@ -232,13 +207,14 @@ class Pages:
             for name, config in SubscriptionGroupTable.from_json(answer.body).subscriptionGroupTable.items()
             if arguments.get("system") or not (is_system_group(name) or name.startswith(OWN_GROUPS))
         }
+        self._behind = {name: looks for name, looks in self._behind.items() if name in known}
         progress = await self._all_progress(tables.answers)
         parts = {name: _queues(progress.get(name, ())) for name in known}
         behind = {name: sum(each["behind"] for each in queues.values()) for name, queues in parts.items()}
         wanted = sorted(_wanted(known, arguments), key=lambda name: (-behind[name], name))
 
         async def row(name: str) -> dict[str, object]:
-            people, warnings = await self._desk.people(name)
+            people, warnings = await self._desk.people(name, tables.answers)
             queues = parts[name]
             return {
                 "name": name,
@@ -253,7 +229,7 @@ class Pages:
             }
 
         return {
-            "rows": await side_by_side(wanted[:ROWS_MAX], row),
+            "rows": await in_parallel(wanted[:ROWS_MAX], row),
             "total": len(wanted),
             "silent": tables.silent,
             "producers": await self._producers(),
@@ -285,7 +261,7 @@ class Pages:
         if not settings:
             raise NoRoute(f"there is no consumer group {name}", advice="it comes into being with its first member")
         parts = await self._progress(name, "")
-        people, warnings = await self._desk.people(name)
+        people, warnings = await self._desk.people(name, tables.answers)
         holders: dict[Queue, str] = {}
         members = []
         for client, person in sorted(people.items()):
@@ -318,17 +294,7 @@ class Pages:
         }
 
     async def _progress(self, group: str, topic: str) -> dict[Queue, dict[str, Any]]:
-        ext = ConsumeStatsHeader(consumer_group=group, topic=topic).to_ext()
-
-        async def one(name: str) -> ConsumeStats | None:
-            with suppress(TrimqError):
-                answer = await self._desk.ask(name, RequestCode.GET_CONSUME_STATS, ext, ok=NOTHING)
-                if answer.code == ResponseCode.SUCCESS:
-                    return ConsumeStats.from_json(answer.body)
-            return None
-
-        parts = await side_by_side(await self._desk.groups(), one)
-        return _queues(part for part in parts if part is not None)
+        return _queues(await self._desk.known(partial(progress_at, self._desk, group, topic)))
 
     async def _dead(self, group: str) -> int:
         topic = dlq_topic(group)
@@ -371,7 +337,7 @@ class Pages:
             first, end = await self._desk.reader.bounds(queue)
             left[queue] = (max(first, tail.ends.get(queue, 0)), end)
 
-        await side_by_side(queues, look)
+        await in_parallel(queues, look)
         ends = {queue: end for queue, (_, end) in left.items()}
         until = trio.current_time() + SEARCH_S
         step = SEARCH_STEP if word else MESSAGES_MAX
@@ -384,7 +350,7 @@ class Pages:
             return await self._some(queue, start, end)
 
         while more := [queue for queue, (first, end) in left.items() if first < end]:
-            some = [each for part in await side_by_side(more, read) for each in part]
+            some = [each for part in await in_parallel(more, read) for each in part]
             looked += len(some)
             tail.found += [each for each in some if word in each.body]
             if not word or len(tail.found) >= MESSAGES_MAX or looked >= SEARCHED_MAX or trio.current_time() >= until:
@@ -412,7 +378,7 @@ class Pages:
                 start = some[-1].offset + 1 if some else min(end, start + SEARCH_STEP)
             return found
 
-        parts = await side_by_side(queues, one)
+        parts = await in_parallel(queues, one)
         found = sorted((m for part in parts for m in part), key=lambda each: (each.stored_ms, each.queue, each.offset))
         return {"rows": [_row(each) for each in found[:MESSAGES_MAX]], "looked": looked}
 
@@ -490,7 +456,7 @@ class Pages:
             return None
 
         names = [topic.name for topic in await self._desk.admin.topics()]
-        return next((each for each in await side_by_side(names[: 10 * ROWS_MAX], one) if each is not None), None)
+        return next((each for each in await in_parallel(names[: 10 * ROWS_MAX], one) if each is not None), None)
 
     # what waits, what is dead
 
@@ -564,37 +530,34 @@ class Pages:
                 "day": day,
             }
 
-        rows = await side_by_side(sorted(topics)[: 5 * ROWS_MAX], one)
+        rows = await in_parallel(sorted(topics)[: 5 * ROWS_MAX], one)
         rows = [each for each in rows if each["letters"]]
         return {"rows": sorted(rows, key=lambda each: -int(str(each["last"]))), "silent": tables.silent}
 
     # the cluster's settings
 
     async def settings(self, arguments: Arguments) -> object:
-        """The configuration of each replica, key by key."""
+        """The configuration of each replica, key by key; `figures`: what `brokerStatus` tells of them."""
         told: dict[str, dict[str, str]] = {}
         silent: dict[str, str] = {}
 
         async def one(place: tuple[str, str]) -> None:
             name, address = place
             try:
-                with trio.fail_after(3):
-                    answer = await self._desk.admin.invoke(address, Command(code=RequestCode.GET_BROKER_CONFIG))
-            except (TrimqError, trio.TooSlowError) as error:
-                silent[name] = str(error) or "no answer within 3 s"
-                return
-            if answer.code != ResponseCode.SUCCESS:
-                silent[name] = answer.remark
-                return
-            lines = answer.body.decode("utf-8", "replace").splitlines()
-            told[name] = dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
+                if arguments.get("figures"):
+                    answer = await self._desk.ask(address, RequestCode.GET_BROKER_RUNTIME_INFO)
+                    told[name] = KVTable.from_json(answer.body).table
+                else:
+                    told[name] = read_config((await self._desk.ask(address, RequestCode.GET_BROKER_CONFIG)).body)
+            except TrimqError as error:
+                silent[name] = str(error)
 
         places = [
             (f"{group.name} {address}", address)
             for group in (await self._desk.admin.cluster()).groups
             for address in group.addresses.values()
         ]
-        await side_by_side(places, one)
+        await in_parallel(places, one)
         keys = sorted({key for config in told.values() for key in config})
         names = sorted(told)
         return {

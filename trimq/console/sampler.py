@@ -1,7 +1,8 @@
 """Who leads, who is gone, what comes and goes: asked once for all browsers.
 
 One task per replica asks it how it is, twice a second while somebody looks, so that one that hangs delays nobody else's
-answer. Brokers of Apache's know no request 9001: their role follows from their id, and their lanes stay empty.
+answer. A connection that breaks has all of them ask at once, and again and again until there is a leader. Brokers of
+Apache's know no request 9001: their role follows from their id, and their lanes stay empty.
 """
 
 from __future__ import annotations
@@ -12,22 +13,24 @@ from dataclasses import dataclass, field
 
 import trio
 
-from trimq.client.admin import Admin, ClusterGroup
+from trimq.cli.admin.group import own_status
+from trimq.client.admin import ClusterGroup
+from trimq.console.desk import Desk
 from trimq.console.election import Lane, Pause, spans
+from trimq.console.feeds import News
 from trimq.errors import BrokerError, TrimqError
 from trimq.wire.body.group import GroupStatus, ReplicaStatus
 from trimq.wire.body.route import KVTable
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command
 
 __all__ = ["Sampler"]
 
 QUICK_S = 0.5
 """Between two questions to a replica while somebody looks at the cluster."""
-ELECTING_S = 0.15
-"""While a group has no leader."""
-SOON_S = 0.05
-"""When somebody hurries."""
+SOON_S = 0.03
+"""During an election, and the least at any time."""
+ELECTION_S = 3.0
+"""A group without a leader in which nothing changed for so long is not electing: it lacks a majority."""
 CALM_S = 3.0
 IDLE_S = 10.0
 """While nobody looks at all: rates have a past when somebody comes."""
@@ -35,8 +38,6 @@ RATES_S = 2.5
 FIGURES_S = 30.0
 """Of the disk, and all that Apache's brokers tell: a broker reads its log for them."""
 ANSWER_S = 1.5
-FIGURES_ANSWER_S = 10.0
-"""Apache's brokers take seconds for it."""
 LANES_S = 60.0
 PAST_S = 600.0
 """Elections of this long ago are still shown."""
@@ -85,48 +86,43 @@ class Replica:
 class Sampler:
     """One cluster. `run` asks for as long as it runs; `snapshot` tells what is known now."""
 
-    def __init__(self, admin: Admin) -> None:
+    def __init__(self, desk: Desk) -> None:
         self.looks: Callable[[], str] = lambda: ""
         """What is looked at: `cluster`, anything else, or nothing."""
-        self._admin = admin
+        self.news = News()
+        """Tells when a replica's role or presence has changed."""
+        self._desk = desk
         self._trouble = ""
         self._groups: dict[str, ClusterGroup] = {}
         self._replicas: dict[str, Replica] = {}
         self._traffic: deque[tuple[float, float, float]] = deque(maxlen=RATES_MAX)
-        self._changed = trio.Event()
-        self._hurried = trio.Event()
+        self._hurried = News()
+        self._changed_at = float("-inf")
+        desk.client.instance.remoting.on_channel_closed(self._lost)
 
     def hurry(self) -> None:
-        """Somebody came: ask now."""
-        self._hurried.set()
-        self._hurried = trio.Event()
+        """Ask now."""
+        self._hurried.tell()
 
-    async def news(self) -> None:
-        """Return when a replica's role or presence has changed."""
-        await self._changed.wait()
+    def _lost(self, address: str, _reason: str) -> None:
+        if address in self._replicas and self._replicas[address].alive:
+            self.hurry()
 
-    def _tell(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
-
-    async def _rest(self) -> None:
+    async def _rest(self, hurried: trio.Event) -> None:
+        await trio.sleep(SOON_S)
         looks = self.looks()
-        pause = QUICK_S if looks == "cluster" else CALM_S if looks else IDLE_S
-        if looks and self._electing():
-            pause = ELECTING_S
-        with trio.move_on_after(pause):
-            await self._hurried.wait()
-            await trio.sleep(SOON_S)
+        with trio.move_on_after(QUICK_S - SOON_S if looks == "cluster" else CALM_S if looks else IDLE_S):
+            await hurried.wait()
 
-    def _electing(self) -> bool:
-        """Does a group with replicas that answer have no leader?"""
-        alive = {each.group for each in self._replicas.values() if each.status is not None}
-        return bool(alive - {each.group for each in self._replicas.values() if each.leads})
+    def _electing(self, group: str) -> bool:
+        lately = trio.current_time() < self._changed_at + ELECTION_S
+        return lately and _leader([each for each in self._replicas.values() if each.group == group]) is None
 
     async def run(self) -> None:
         """Ask until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
+                hurried = self._hurried.next
                 known = await self._find()
                 for address in [each for each in self._replicas if each not in known]:
                     del self._replicas[address]  # its task ends with it
@@ -137,13 +133,13 @@ class Sampler:
                 now = trio.current_time()
                 if not self._traffic or now - self._traffic[-1][0] >= RATES_S:
                     self._traffic.append((now, *self._rates()))
-                await self._rest()
+                await self._rest(hurried)
 
     async def _find(self) -> dict[str, str]:
         """Address to replica group: those that name servers know, and those that the others know."""
         try:
             with trio.fail_after(2 * ANSWER_S):
-                groups = (await self._admin.cluster()).groups
+                groups = (await self._desk.admin.cluster()).groups
             self._groups = {group.name: group for group in groups} or self._groups
             self._trouble = ""
         except (TrimqError, trio.TooSlowError) as error:
@@ -155,33 +151,32 @@ class Sampler:
         return known
 
     async def _follow(self, replica: Replica) -> None:
-        figures_at = 0.0
-        while self._replicas.get(replica.address) is replica:
-            before = replica.gist
-            await self._look(replica)
-            if trio.current_time() >= figures_at and replica.alive:
-                figures_at = trio.current_time() + (FIGURES_S if replica.ours else RATES_S)
-                await self._read_figures(replica)
-            if replica.gist != before:
-                self._tell()
-                self.hurry()  # a leader that is gone has a successor now
-            await self._rest()
-
-    async def _ask(self, replica: Replica, code: int, answer_s: float = ANSWER_S) -> Command:
-        with trio.fail_after(answer_s):
-            answer = await self._admin.invoke(replica.address, Command(code=code))
-        if answer.code != ResponseCode.SUCCESS:
-            raise BrokerError(answer.code, answer.remark, address=replica.address)
-        return answer
+        figures_at = float("-inf")
+        async with trio.open_nursery() as nursery:
+            while self._replicas.get(replica.address) is replica:
+                before, hurried = replica.gist, self._hurried.next
+                await self._look(replica)
+                now = trio.current_time()
+                if replica.gist != before:
+                    self._changed_at = now
+                    self.news.tell()
+                    self.hurry()  # what changed at one has changed at the others
+                if now >= figures_at and replica.alive and not nursery.child_tasks:
+                    figures_at = now + (FIGURES_S if replica.ours else RATES_S)
+                    nursery.start_soon(self._read_figures, replica)
+                if replica.status is not None and self.looks() and self._electing(replica.group):
+                    await trio.sleep(SOON_S)
+                else:
+                    await self._rest(hurried)
 
     async def _look(self, replica: Replica) -> None:
         try:
-            said = GroupStatus.from_json((await self._ask(replica, RequestCode.GROUP_STATUS)).body)
-            status = said.replicas[said.answeredBy]
+            with trio.fail_after(ANSWER_S):
+                said, status = await own_status(self._desk, replica.address)
         except BrokerError as error:  # Apache's do not know the question
             replica.ours = error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED
             replica.alive, replica.status, replica.trouble = True, None, error.remark if replica.ours else ""
-        except (TrimqError, trio.TooSlowError, KeyError) as error:
+        except (TrimqError, trio.TooSlowError) as error:
             replica.alive, replica.status = False, None
             replica.trouble = str(error) or f"no answer within {ANSWER_S:g} s"
             replica.lane.missed(trio.current_time())
@@ -193,9 +188,9 @@ class Sampler:
 
     async def _read_figures(self, replica: Replica) -> None:
         try:
-            answer = await self._ask(replica, RequestCode.GET_BROKER_RUNTIME_INFO, FIGURES_ANSWER_S)
+            answer = await self._desk.ask(replica.address, RequestCode.GET_BROKER_RUNTIME_INFO)
             figures = KVTable.from_json(answer.body).table
-        except (TrimqError, trio.TooSlowError):
+        except TrimqError:
             return
         replica.figures = figures
         if not replica.ours:
@@ -222,7 +217,7 @@ class Sampler:
         replicas = [each for each in self._replicas.values() if each.group == group.name]
         told = [each.said for each in replicas if each.said is not None and each.status is not None]
         newest = max(told, key=lambda said: (said.term, said.leader is not None), default=None)
-        leader = next((each for each in replicas if each.leads), None)
+        leader = _leader(replicas)
         lanes = [each.lane for each in replicas if each.lane.node]
         pauses = [pause for lane in lanes for pause in lane.pauses() if pause.end > now - PAST_S]
         names = {each.addr: node for said in told for node, each in said.replicas.items() if each.addr}
@@ -233,6 +228,7 @@ class Sampler:
             "name": group.name,
             "cluster": group.cluster,
             "ours": ours,
+            "hidden": ours and not told and any(each.alive for each in replicas),
             "strategy": newest.strategy if newest is not None else "",
             "term": newest.term if newest is not None else 0,
             "leader": leader.lane.node if leader is not None else None,
@@ -256,6 +252,13 @@ class Sampler:
             "election": _election(max(pauses, key=lambda pause: pause.end), lanes, now) if pauses else None,
             "lanes_ms": _ms(LANES_S),
         }
+
+
+def _leader(replicas: list[Replica]) -> Replica | None:
+    """Who leads in the newest term: a frozen leader's last word is that it leads."""
+    terms = [(each.status.term, each) for each in replicas if each.status is not None]
+    newest = max((term for term, _ in terms), default=0)
+    return next((each for term, each in terms if each.leads and term == newest), None)
 
 
 def _replica(replica: Replica, end: int | None, now: float) -> dict[str, object]:

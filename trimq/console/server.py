@@ -11,6 +11,7 @@ So there is one interface to guard. Who may use it:
 |---|---|
 | | `{"hello": {"login", "refused", "namesrv", "version"}}` |
 | `{"login": {"user", "secret"}, "id": N}` or `{"token": ..., "id": N}` | `{"id": N, "done" or "error"}` |
+| `{"logout": TOKEN}` | |
 | `{"watch": N, "what": NAME, "arguments": {...}}`, `{"leave": N}` | `{"watch": N, "reading": {"data" or "error"}}` |
 | `{"do": NAME, "id": N, "arguments": {...}}` | `{"id": N, "done" or "error"}` |
 """
@@ -33,12 +34,13 @@ import msgspec
 import trio
 from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_server_stream
 
-from trimq.cli.admin.session import open_session
 from trimq.cli.doctor import examine_with
 from trimq.client.client import connect
+from trimq.console.accounts import Accounts
 from trimq.console.actions import Action, Actions
 from trimq.console.desk import Desk
-from trimq.console.feeds import Feed, Feeds, sentence
+from trimq.console.drill import Drills
+from trimq.console.feeds import Feed, Feeds, News, outcome
 from trimq.console.pages import Pages
 from trimq.console.sampler import Sampler
 from trimq.errors import Denied, TrimqError
@@ -59,10 +61,14 @@ CONNECTIONS_MAX: Final = 256
 WATCHES_MAX: Final = 8
 ACTIONS_MAX: Final = 8
 """Of one browser, at a time."""
+WAITING_MAX: Final = 256
+"""A browser that asks on while so many answers wait for it is let go."""
 ACTION_S: Final = 60.0
 TAKE_S: Final = 30.0
 """A browser that takes nothing for so long is let go."""
 ACCOUNTS_MAX: Final = 64
+TOKENS_MAX: Final = 1024
+"""Beyond so many logins, the oldest has to be repeated."""
 LIVE: Final = "/live"
 
 TYPES: Final = {
@@ -114,6 +120,7 @@ class _Said(msgspec.Struct, forbid_unknown_fields=True):
     arguments: dict[str, str] = {}
     login: dict[str, str] | None = None
     token: str = ""
+    logout: str = ""
 
 
 @dataclass(slots=True)
@@ -124,6 +131,8 @@ class _Account:
     feeds: Feeds
     actions: Mapping[str, Action]
     sampler: Sampler
+    acted: News
+    """Pages are read anew after each action."""
 
 
 class _Replayed(trio.abc.Stream):
@@ -176,6 +185,7 @@ class _Console:
         self._nursery = nursery
         self._files = _read_files()
         self._connections = 0
+        self._drills = Drills(nursery)
         self._nobody: _Account | None = None
         self._accounts: dict[tuple[str, str], _Account] = {}
         self._tokens: dict[str, _Account] = {}
@@ -198,12 +208,12 @@ class _Console:
             client.pull() as reader,
             trio.open_nursery() as nursery,
         ):
-            desk = Desk(client, reader, self._namesrv, user, secret)
-            sampler = Sampler(client.admin)
-            feeds = Feeds(_kinds(desk, sampler), nursery)
+            desk = Desk(client, reader)
+            sampler, acted = Sampler(desk), News()
+            feeds = Feeds(_kinds(desk, sampler, self._drills, acted), nursery)
             sampler.looks = lambda: _looks(feeds)
             nursery.start_soon(sampler.run)
-            started(_Account(desk, feeds, Actions(desk).table(), sampler))
+            started(_Account(desk, feeds, Actions(desk, self._drills).table(), sampler, acted))
 
     async def _needs_login(self) -> bool:
         """Do the brokers turn away who has no account?"""
@@ -220,6 +230,8 @@ class _Console:
     async def _log_in(self, user: str, secret: str) -> str:
         """A token for this account. Raises `TrimqError`."""
         async with self._logins:  # one guess at a time
+            if not await self._needs_login():  # such brokers take any secret
+                raise Denied("the cluster has no accounts, or does not answer", advice="")
             account = self._accounts.get((user, secret))
             if account is None:
                 if not user or not secret:
@@ -234,12 +246,15 @@ class _Console:
 
                 account = await self._nursery.start(host)
                 try:
-                    await account.desk.everywhere(RequestCode.GET_ALL_TOPIC_CONFIG)
-                except TrimqError:
+                    await _prove(account)
+                except BaseException:
                     scope.cancel()
-                    await trio.sleep(1)
                     raise
                 self._accounts[user, secret] = account
+            else:
+                await _prove(account)
+            if len(self._tokens) >= TOKENS_MAX:
+                del self._tokens[next(iter(self._tokens))]
             token = f"{random.SystemRandom().getrandbits(128):032x}"
             self._tokens[token] = account
             return token
@@ -282,10 +297,8 @@ class _Console:
                     return
                 await self._talk(stream, head, headers)
                 return
-            while type(http.next_event()) not in (h11.EndOfMessage, h11.PAUSED, h11.ConnectionClosed):
-                http.receive_data(await stream.receive_some(HEAD_MAX_BYTES))
-            if event.method not in (b"GET", b"HEAD"):
-                await self._answer(stream, http, 405, "text/plain", b"GET only", [("Allow", "GET, HEAD")])
+            if event.method != b"GET" or not isinstance(http.next_event(), h11.EndOfMessage):
+                await self._answer(stream, http, 405, "text/plain", b"", [("Allow", "GET")])
                 return
             file = self._files.get(path)
             if file is None:
@@ -359,7 +372,7 @@ class _Browser:
     socket: WebSocketConnection
     nursery: trio.Nursery
     log_in: Callable[[str, str], Awaitable[str]]
-    tokens: Mapping[str, _Account]
+    tokens: dict[str, _Account]
     account: _Account | None = None
     _waiting: dict[object, bytes] = field(default_factory=dict)
     """What it has not taken yet: the newest reading of each feed it watches, and answers."""
@@ -403,8 +416,13 @@ class _Browser:
                         self.nursery.cancel_scope.cancel()
 
     def _hear(self, said: _Said) -> None:
-        if said.login is not None:
-            self.nursery.start_soon(self._enter, said)
+        if len(self._waiting) > WAITING_MAX:
+            self.nursery.cancel_scope.cancel()
+        elif said.login is not None:
+            self._start(said, self._enter, said.login)
+        elif said.logout:
+            self.tokens.pop(said.logout, None)
+            self.nursery.cancel_scope.cancel()
         elif said.token:
             self.account = self.tokens.get(said.token)
             self._answer(said, {"done": self.account is not None})
@@ -415,13 +433,10 @@ class _Browser:
             self._answer(said, {"error": "log in first"})
         elif said.watch is not None:
             self._watch(said.watch, said, self.account)
-        elif self._acting >= ACTIONS_MAX:
-            self._answer(said, {"error": f"{ACTIONS_MAX} actions are under way: wait for them"})
         elif said.do not in self.account.actions:
             self._answer(said, {"error": f"there is no action {said.do!r}"})
         else:
-            self._acting += 1
-            self.nursery.start_soon(self._act, said, self.account.actions[said.do])
+            self._start(said, self.account.actions[said.do], said.arguments)
 
     def _answer(self, said: _Said, answer: Mapping[str, object]) -> None:
         self.say(("answer", said.id), msgspec.json.encode({"id": said.id, **answer}))
@@ -441,32 +456,36 @@ class _Browser:
             self._answer(said, {"error": f"there is no feed {said.what!r}"})
         account.sampler.hurry()
 
-    async def _act(self, said: _Said, action: Action) -> None:
-        try:
-            with trio.fail_after(ACTION_S):
-                answer: dict[str, object] = {"done": await action(said.arguments)}
-        except trio.TooSlowError:
-            answer = {"error": f"not finished within {ACTION_S:g} s: look whether it was done"}
-        except (TrimqError, ValueError, OSError) as error:
-            answer = {"error": sentence(error)}
-        except BaseExceptionGroup as group:
-            known, rest = group.split((TrimqError, ValueError, OSError))
-            if rest is not None or known is None:
-                raise
-            answer = {"error": sentence(known)}
-        finally:
+    def _start(self, said: _Said, action: Action, arguments: Mapping[str, str]) -> None:
+        async def act() -> None:
+            answer: Mapping[str, object] = {"error": f"not finished within {ACTION_S:g} s: look whether it was done"}
+            with trio.move_on_after(ACTION_S):
+                answer = await outcome("done", action(arguments))
             self._acting -= 1
-        self._answer(said, answer)
+            self._answer(said, answer)
+            if self.account is not None:
+                self.account.acted.tell()
 
-    async def _enter(self, said: _Said) -> None:
-        given = said.login or {}
-        try:
-            token = await self.log_in(given.get("user", ""), given.get("secret", ""))
-        except TrimqError as error:
-            self._answer(said, {"error": sentence(error)})
-            return
+        if self._acting >= ACTIONS_MAX:
+            self._answer(said, {"error": f"{ACTIONS_MAX} actions are under way: wait for them"})
+        else:
+            self._acting += 1
+            self.nursery.start_soon(act)
+
+    async def _enter(self, given: Mapping[str, str]) -> str:
+        token = await self.log_in(given.get("user", ""), given.get("secret", ""))
         self.account = self.tokens[token]
-        self._answer(said, {"done": token})
+        return token
+
+
+async def _prove(account: _Account) -> None:
+    """Raises `TrimqError`, after a second, unless the brokers take this account."""
+    try:
+        if not (await account.desk.everywhere(RequestCode.GET_ALL_TOPIC_CONFIG)).answers:
+            raise Denied("no broker is there to check the secret", advice="")
+    except TrimqError:
+        await trio.sleep(1)
+        raise
 
 
 def _looks(feeds: Feeds) -> str:
@@ -474,32 +493,34 @@ def _looks(feeds: Feeds) -> str:
     return "cluster" if "cluster" in watched else "else" if watched else ""
 
 
-def _kinds(desk: Desk, sampler: Sampler) -> dict[str, Feed]:
+def _kinds(desk: Desk, sampler: Sampler, drills: Drills, acted: News) -> dict[str, Feed]:
     pages = Pages(desk)
 
     async def cluster(_: Mapping[str, str]) -> object:
         return sampler.snapshot()
 
     async def health(_: Mapping[str, str]) -> object:
-        async with open_session(desk.namesrv) as session:
-            if desk.user:
-                session.log_in(desk.user, desk.secret)
-            return {"findings": [msgspec.to_builtins(each) for each in await examine_with(session, SystemClock())]}
+        return {"findings": await examine_with(desk, SystemClock())}
+
+    async def drill(_: Mapping[str, str]) -> object:
+        return drills.last
 
     return {
         "cluster": Feed(cluster, 0.5, sampler.news),
         "pulse": Feed(cluster, 3.0, sampler.news),
-        "topics": Feed(pages.topics, 5.0),
-        "topic": Feed(pages.topic, 3.0),
-        "groups": Feed(pages.groups, 5.0),
-        "group": Feed(pages.group, 3.0),
-        "messages": Feed(pages.messages, 2.0),
-        "message": Feed(pages.message, 5.0),
-        "waiting": Feed(pages.waiting, 3.0),
-        "dead": Feed(pages.dead, 5.0),
-        "settings": Feed(pages.settings, 30.0),
-        "search": Feed(pages.search, 10.0),
+        "topics": Feed(pages.topics, 5.0, acted),
+        "topic": Feed(pages.topic, 3.0, acted),
+        "groups": Feed(pages.groups, 5.0, acted),
+        "group": Feed(pages.group, 3.0, acted),
+        "messages": Feed(pages.messages, 2.0, acted),
+        "message": Feed(pages.message, 5.0, acted),
+        "waiting": Feed(pages.waiting, 3.0, acted),
+        "dead": Feed(pages.dead, 5.0, acted),
+        "settings": Feed(pages.settings, 30.0, acted),
+        "search": Feed(pages.search, 10.0, acted),
         "health": Feed(health, 15.0),
+        "accounts": Feed(Accounts(desk).page, 10.0, acted),
+        "drill": Feed(drill, 60.0, drills.news),
     }
 
 

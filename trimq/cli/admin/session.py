@@ -94,7 +94,7 @@ class Session:
     ) -> Command:
         """One request to the first name server that answers."""
         failures: list[str] = []
-        for addr in self._namesrvs:
+        for addr in self.namesrvs:
             try:
                 return await self.ask(addr, code, ext, ok=ok)
             except Disconnected as error:
