@@ -24,6 +24,8 @@ import trimq
 from bench.loads import ROOT, Load, take
 from bench.peers.trimq import Trimq, opener
 from bench.thin import drive
+from broker.store.commit_log import RECENT_BYTES
+from broker.store.queue_index import HOT_UNITS
 
 READERS = 20
 PAGES: tuple[tuple[str, dict[str, str]], ...] = (
@@ -43,8 +45,8 @@ def main() -> None: ...
 @main.command(hidden=True)
 @click.argument("url")
 def readers(url: str) -> None:
-    """Print a line when each reader has its page, and every reading that is an error to stderr."""
-    unserved = set(range(READERS))
+    """Print a line and begin, so that each page's first reading is measured. A console that falls silent ends it."""
+    click.echo("reading")
 
     async def read(number: int) -> None:
         for what, arguments in itertools.islice(itertools.cycle(PAGES), number, None):
@@ -53,13 +55,10 @@ def readers(url: str) -> None:
                 await socket.send_message(json.dumps({"watch": 2, "what": what, "arguments": arguments}))
                 with trio.move_on_after(VISIT_S + number):
                     while True:
-                        said = json.loads(await socket.get_message())
+                        with trio.fail_after(30):
+                            said = json.loads(await socket.get_message())
                         if error := said.get("reading", said).get("error"):
                             click.echo(f"{what}: {error}", err=True)
-                        if said.get("watch") == 2 and number in unserved:
-                            unserved.remove(number)
-                            if not unserved:
-                                click.echo("reading")
 
     async def run() -> None:
         async with trio.open_nursery() as nursery:
@@ -102,8 +101,8 @@ def _cluster() -> Iterator[Trimq]:
         yield peer
 
 
-async def _paced(peer: Trimq, rate: int, seconds: float) -> None:
-    """Send `rate` messages of 1 KiB a second, and consume them."""
+async def _paced(peer: Trimq, rate: int, seconds: float, skip: bool = False) -> None:
+    """Send `rate` messages of 1 KiB a second, and consume them; `skip`: but not those before."""
     async with trimq.connect(peer.cluster.namesrv_address) as mq, trio.open_nursery() as nursery:
 
         async def consume() -> None:
@@ -112,6 +111,8 @@ async def _paced(peer: Trimq, rate: int, seconds: float) -> None:
                     async with message:
                         pass
 
+        if skip:
+            await mq.admin.skip("bench", "bench")
         nursery.start_soon(consume)
         begun = trio.current_time()
         for tick in range(round(seconds * 5)):
@@ -147,13 +148,14 @@ def cpu(rounds: int, seconds: float) -> None:
 def memory(minutes: int, rate: int) -> None:
     """Resident MiB of console and brokers, minute by minute, after a burst that fills the brokers' caches."""
     with _cluster() as peer, _watched(peer) as console:
-        drive(*peer.sends(1024), window=64, messages=60_000)
+        drive(*peer.sends(16, batch=32), window=16, messages=HOT_UNITS)
+        drive(*peer.sends(1024), window=64, messages=2 * RECENT_BYTES // 1024)
         pids = {"console": console, **peer.processes()}
         seen: dict[str, list[float]] = {name: [] for name in pids}
 
         async def run() -> None:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(_paced, peer, rate, minutes * 60.0)
+                nursery.start_soon(_paced, peer, rate, minutes * 60.0, True)
                 for minute in range(1, minutes + 1):
                     await trio.sleep(60)
                     for name, pid in pids.items():

@@ -1,105 +1,397 @@
-"""The console as a new user meets it: `trimq standalone`, a real browser, every page in both languages."""
+"""Each page and each action in headless Chromium: at `trimq standalone`, at three nodes, at Apache's brokers."""
+
+# ruff: noqa: TID251  (a blocking program around a browser)
 
 from __future__ import annotations
 
+import json
 import re
-import shutil
+import shlex
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from itertools import count
 from pathlib import Path
+from tempfile import gettempdir
 
 import pytest
+import trio
+from anyio.from_thread import start_blocking_portal
 
-from tests.interop.chromium import Browser, NotToBeHad, open_browser
+import trimq
+from tests.console.visitor import Visitor, checker
+from tests.interop import chromium, java_home
+from tests.interop.apache import apache
 from tests.support.ports import free_port
+from tests.support.processes import local_cluster
+from trimq.testing import status
 
-pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.interop, pytest.mark.timeout(1200)]
 
-PAGES = ("cluster", "topics", "groups", "messages", "waiting", "dead", "health", "settings")
-HELPERS = """
-const until = async (found, what) => {
-  for (let i = 0; i < 400; i++) {
-    const it = found();
-    if (it) return it;
-    await new Promise((go) => setTimeout(go, 50));
-  }
-  throw new Error(`${what} did not come: ${document.querySelector('main')?.textContent.slice(0, 300)}`);
-};
-const button = (text) => until(
-  () => [...document.querySelectorAll('button')].find((each) => each.textContent === text && !each.disabled), text);
-const loaded = () => until(
-  () => document.querySelector('main h1') && !document.querySelector('.patience'), 'the page');
-"""
+PAGES = ("cluster", "topics", "groups", "messages", "waiting", "dead", "health", "accounts", "settings")
+TRIMQ = (sys.executable, "-m", "trimq.cli")
+ENTER, ESCAPE = "\ue007", "\ue00c"
 
 
-@pytest.fixture(scope="module")
-def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Browser, str]]:
-    """A browser, and the address that `trimq standalone` printed."""
-    directory = tmp_path_factory.mktemp("console")
-    command = [sys.executable, "-m", "trimq.cli", "standalone", "--port", "0", "--dir", str(directory / "data")]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+@contextmanager
+def visit(home: Path, *command: str) -> Iterator[Visitor]:
+    """At the address that this command prints. No flaw and no error of the browser may be left at the end."""
+    with subprocess.Popen([*TRIMQ, *command, "--port", "0"], stdout=subprocess.PIPE, text=True) as process:
         try:
+            checker()
             assert process.stdout is not None
-            printed = process.stdout.readline() + process.stdout.readline()
-            address = re.search(r"console: (\S+)", printed)
-            assert address, printed
-            with open_browser(directory, free_port()) as browser:
-                yield browser, address[1]
-        except NotToBeHad as error:
+            address = next(line.split()[1] for line in process.stdout if line.startswith("console:"))
+            with chromium.open_browser(home, free_port()) as browser:
+                browser.devtools("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(home))
+                yield (visitor := Visitor(browser, address))
+                flaws = visitor.flaws + browser.complaints()
+                assert not flaws, "\n".join(flaws)
+        except chromium.NotToBeHad as error:
             pytest.skip(str(error))
         finally:
             process.terminate()
 
 
-def test_a_new_user_sends_a_message_and_finds_it(stage: tuple[Browser, str]) -> None:
-    browser, address = stage
-    browser.open(address)
-    browser.run(HELPERS + "await loaded(); location.hash = '#/topics'; (await button('Send a message')).click()")
-    browser.run(HELPERS + "await until(() => document.querySelector('dialog[open]'), 'the dialog')")
-    browser.type("dialog [name=topic]", "orders")
-    browser.type("dialog [name=body]", "<i>first</i>")
-    found = browser.run(
-        HELPERS
-        + """
-        document.querySelector('dialog [type=submit]').click();
-        (await until(() => document.querySelector('.toast a'), 'the link to the message')).click();
-        const text = await until(() => document.querySelector('pre.text'), 'the message');
-        return [text.textContent, text.children.length];
-        """
+@contextmanager
+def shop(namesrv: str) -> Iterator[None]:
+    """An application: `billing` reads orders and gives up on three, `archive` has left, a transaction stays open."""
+
+    async def run(*, task_status) -> None:
+        async with trimq.connect(namesrv, trace=True) as mq, trio.open_nursery() as nursery:
+
+            async def bill() -> None:
+                async with mq.subscribe("orders", group="billing", start=trimq.Start.FIRST) as orders:
+                    async for order in orders:
+                        async with order:
+                            if order.tag == "torn":
+                                raise trimq.DeadLetter("no such customer")
+
+            async def order(number: int) -> None:
+                body = json.dumps({"order": number, "item": "green tea", "cents": 450 + number % 7 * 50})
+                await mq.send("orders", body, keys=[f"order-{number}"], tag="torn" if number < 3 else "paid")
+
+            async def undecided(_) -> None:
+                return None
+
+            for topic in ("orders", "payments", "reminders"):
+                await mq.admin.create_topic(topic, queues=2)
+            for number in range(20):
+                await order(number)
+            async with (
+                mq.subscribe("orders", group="archive", start=trimq.Start.FIRST) as orders,
+                await anext(aiter(orders)),
+            ):
+                pass
+            nursery.start_soon(bill)
+            await mq.send("reminders", "pay", keys=["order-7"], delay=timedelta(hours=2))
+            async with (
+                mq.producer("checkout", check=undecided) as producer,
+                producer.transaction(trimq.Message(topic="payments", body=b"450")),
+            ):
+                task_status.started()
+                for number in count(20):
+                    await order(number)
+                    await trio.sleep(0.05 + number % 150 / 1000)
+
+    with start_blocking_portal("trio") as portal:
+        running, _ = portal.start_task(run)
+        try:
+            yield
+        finally:
+            running.cancel()
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with local_cluster(tmp_path / "cluster", groups=2, traceTopicEnable="true") as running:
+        yield running
+
+
+@pytest.fixture
+def at_shop(cluster, tmp_path) -> Iterator[Visitor]:
+    with shop(cluster.namesrv_address), visit(tmp_path, "console", "-n", cluster.namesrv_address) as visitor:
+        yield visitor
+
+
+def in_terminal(line: str) -> str:
+    done = subprocess.run([*TRIMQ, *shlex.split(line)[1:]], capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0 or "next:" in done.stdout, f"{line}: {done.stderr}"  # the doctor's 1 is a finding
+    return done.stdout
+
+
+def saved(path: Path) -> str:
+    while not path.exists():
+        time.sleep(0.1)
+    return path.read_text(encoding="utf-8")
+
+
+def test_a_new_user_sends_a_message_finds_it_and_sees_who_consumed_it(tmp_path):
+    with visit(tmp_path, "standalone", "--dir", str(tmp_path / "data")) as user:
+        for page in reversed(PAGES):
+            user.go(page)
+            user.inspect(f"new-{page}")
+        user.press("Send a message")
+        body = '{"id":9007199254740993,"say":"<i>a,  b</i>"}'
+        user.fill(body=body)
+        user.inspect("new-send")
+        user.browser.type("dialog [name=topic]", f"orders{ENTER}")
+        line = user.text(".steps code")
+        user.inspect("new-sent")
+        assert body in in_terminal(f"{line} --count 1")
+        user.text(".steps .done + .done")
+        user.press("Messages")
+        user.press(body)
+        assert user.text("pre.text") == '{\n  "id": 9007199254740993,\n  "say": "<i>a,  b</i>"\n}', "text stays text"
+        user.sees("demo\thas processed it")
+        user.browser.type("main", "/")
+        user.browser.type(":focus", f"dem{ENTER}")
+        assert user.text(".names") == "demo"
+
+
+def test_each_page_in_both_languages(at_shop):
+    user = at_shop
+    user.go("messages?topic=orders&key=order-7")
+    pages = {
+        "message": user.run("return (await until(() => document.querySelector('td.body a'))).hash.slice(2)"),
+        "topic": "topics/orders",
+        "group": "groups/billing",
+        "browse": "messages?topic=orders",
+        "letters": "dead/billing",
+        "figures": "settings/figures",
+        "search": "search?q=i",
+    } | {page: page for page in PAGES}
+    for language in ("en", "zh"):
+        user.speak(language)
+        for name, page in pages.items():
+            user.go(page)
+            user.inspect(name)
+            if language == "en":
+                assert in_terminal(user.text(".terminal code"))
+    user.go("health")
+    user.sees("archive 没有消费者")
+
+
+def work_with_topics_and_groups(user: Visitor) -> None:
+    """What trimq's brokers and Apache's both can do."""
+    user.go("topics")
+    user.press("New topic")
+    user.confirm(name="parcels", queues="3")
+    user.sees("broker-b:2")
+    user.press("Change")
+    user.confirm(queues="4")
+    user.sees("broker-b:3")
+    user.press("Send a message")
+    user.confirm(body="a parcel", keys="p1", properties="weight=3")
+    user.press("Look at it")
+    user.sees("weight\t3")
+    message_id = user.text("td.wrap")
+    user.press("Send a copy")
+    user.confirm(body="another")
+    for way in ("key=p1", f"key={message_id}", "q=parcel", "from=1000"):
+        user.go(f"messages?topic=parcels&{way}")
+        user.sees("a parcel")
+    user.go(f"search?q={message_id}")
+    user.sees("a parcel")
+    user.go("topics/parcels")
+    user.press("Delete")
+    user.sees("2 messages go with it")
+    user.confirm(typed="parcels")
+
+    user.go("groups/archive")
+    user.press("Skip …")
+    user.sees("are skipped")
+    user.confirm(typed="archive")
+    user.go("messages?topic=orders&key=order-15")
+    user.press(user.text("td.body a"))
+    user.sees("archive\thas processed it")
+    user.press("Process it once more")
+    user.confirm(group="billing")
+    user.sees("CR_SUCCESS")
+    user.press("archive")
+    user.press("Reset …")
+    user.press("from the first message that is kept")
+    user.sees("come again")
+    user.inspect("reset")
+    user.confirm()
+    user.run("await until(() => [...scope().querySelectorAll('td.right a')].map((a) => a.text).join('') === '0000')")
+    user.press("Clone …")
+    user.confirm(name="archive-2")
+    user.sees("-g archive-2")
+    user.sees("messages behind")
+    user.press("Change")
+    user.confirm(retries="5")
+    user.sees("attempts\n5")
+    user.press("Pause")
+    user.press("Go on")
+    user.sees("gets messages again")
+    user.press("Delete")
+    user.confirm(typed="archive-2")
+    user.press("New group")
+    user.confirm(name="audit")
+    user.sees("It has not read any queue")
+
+    user.go("groups/billing")
+    user.press("Stack")
+    user.sees("This client does not tell")
+    user.browser.type("dialog pre", ESCAPE)
+    user.go("dead/billing")
+    user.sees("3 dead letters")
+    user.press("Save as a file")
+    user.sees("3 dead letters saved")
+    user.browser.type("td input", " ")
+    user.press("Send chosen ones again …")
+    user.confirm(body="mended")
+    user.sees("1 dead letter sent again")
+    user.press("Send all again …")
+    user.confirm()
+    user.sees("dead letters sent again")
+    user.go("groups/billing")
+    user.press("Reset …")
+    user.confirm()
+    user.sees("billing goes on from there in 4 queues")
+    user.go("settings?q=fileReservedTime")
+    user.press("Change")
+    user.confirm(value="96")
+    user.sees("fileReservedTime\t96")
+
+
+def test_each_action(at_shop, tmp_path):
+    user = at_shop
+    work_with_topics_and_groups(user)
+    assert [json.loads(line)["tag"] for line in saved(tmp_path / "billing.jsonl").splitlines()] == ["torn"] * 3
+    user.press("Save topics and groups")
+    (tmp_path / "other.json").write_text(saved(tmp_path / "trimq-definitions.json").replace("payments", "refunds"))
+    user.press("Load them …")
+    user.browser.type("dialog [type=file]", str(tmp_path / "other.json"))
+    user.confirm()
+    user.go("topics")
+    user.sees("refunds")
+    user.go("waiting")
+    user.press("Call back")
+    user.sees("No message waits")
+    user.go("cluster")
+    user.press("Hand over")
+    user.confirm(node=(node := user.text("dialog option:last-child")))
+    user.run(
+        "await until(() => scope().querySelector('.group:last-child').innerText.includes(args[0]))", f"{node} leads"
     )
-    assert found == ["<i>first</i>", 0], "text stays text"
 
 
-@pytest.mark.parametrize("language", ["en", "zh"])
-def test_no_page_is_empty_or_too_wide(stage: tuple[Browser, str], language: str) -> None:
-    browser, address = stage
-    browser.open(address)
-    browser.run(f"localStorage.setItem('trimq.language', '{language}'); location.reload()")
-    for page in PAGES:
-        browser.open(f"{address}#/{page}")
-        words, surplus = browser.run(
-            HELPERS + "await loaded(); return [document.querySelector('main').textContent.length,"
-            " document.documentElement.scrollWidth - innerWidth]"
+def test_the_successor_of_a_killed_leader_is_shown_with_the_pause(at_shop, cluster):
+    """With -s it prints how long that took, from before the signal to the frame that shows it."""
+    user = at_shop
+    leader = "document.querySelector('.group:first-child .role.leads')?.parentNode.textContent"
+    for left in reversed(range(10)):
+        status.wait_ready_blocking(cluster, within_s=120)
+        user.sees("All is well")
+        old = user.run(f"return await until(() => {leader})").split()[0]
+        user.run(
+            f"window.shown = until(() => {leader}?.endsWith('leads') && !{leader}.startsWith(args[0]))"
+            ".then(() => new Promise(requestAnimationFrame)).then(Date.now)",
+            old,
         )
-        assert words > 20, page
-        assert surplus <= 0, page
+        killed = time.time() * 1000
+        cluster.kill(old)
+        took = user.run("return await shown") - killed
+        told = user.text(".group:first-child summary")
+        print(f"shown after {took:.0f} ms: {told}")
+        assert re.fullmatch(rf"{status.query(cluster)['broker-a'].leader} took over .* for [\d.]+ m?s", told)
+        if left:
+            cluster.start(old)
+    for language in ("en", "zh"):
+        user.speak(language)
+        user.inspect("election")
 
 
-def test_an_accessibility_checker_finds_nothing(stage: tuple[Browser, str], tmp_path: Path) -> None:
-    npm = shutil.which("npm")
-    if npm is None:
-        pytest.skip("npm is not installed: the checker is axe-core")
-    done = subprocess.run([npm, "install", "--prefix", str(tmp_path), "axe-core@4"], capture_output=True, text=True)
-    if done.returncode:
-        pytest.skip(f"axe-core is not to be had: {done.stderr[-200:]}")
-    checker = (tmp_path / "node_modules/axe-core/axe.min.js").read_text(encoding="utf-8")
-    browser, address = stage
-    for page in PAGES:
-        browser.open(f"{address}#/{page}")
-        browser.run(HELPERS + "await loaded()")
-        browser.run(f"{checker}; window.axe = axe ?? window.axe")
-        wrong = browser.run(
-            "return (await axe.run(document)).violations.map((each) => [each.id, each.nodes[0].target.join(' ')])"
-        )
-        assert wrong == [], page
+def test_accounts_from_the_first_to_a_login_with_few_rights(cluster, tmp_path):
+    with visit(tmp_path, "console", "-n", cluster.namesrv_address) as user:
+        user.go("accounts")
+        secrets = {}
+        for name, rights in (("root", {}), ("shop", {"send": "orders", "read": "stock-*"}), ("till", {})):
+            user.press("New account")
+            user.inspect("account-new")
+            user.confirm(name=name, **rights)
+            secrets[name] = user.text("dialog code")
+            user.press("Close")
+            user.sees(f"{name}\t")
+        for language in ("zh", "en"):
+            user.speak(language)
+            for name, page in (("account-all", "accounts"), ("account", "accounts/shop")):
+                user.go(page)
+                user.inspect(name)
+        user.go("accounts/till")
+        for button, fields, then in (
+            ("Give rights", {"send": "sales"}, "send to sales"),
+            ("Remove", {}, "and nothing else"),
+            ("Disable", {}, "disabled"),
+            ("Enable", {}, "enabled"),
+            ("New secret", {}, "shown only now"),
+        ):
+            user.press(button)
+            user.confirm(**fields)
+            user.sees(then)
+        user.press("Close")
+        user.press("End the older secret")
+        user.press("End it all the same")
+        user.confirm()
+        user.sees("New secret")
+        user.press("Delete")
+        user.confirm(typed="till")
+        user.sees("deleted till")
+        user.browser.type(".switches button:last-child", ENTER)
+        user.fill(user="shop", secret="guessed")
+        user.press("Log in")
+        user.text("[role=alert]")
+        user.inspect("login")
+        user.fill(secret=secrets["shop"])
+        user.press("Log in")
+        user.sees("Only admins see accounts")
+        for page in ("cluster", "topics", "health"):
+            user.go(page)
+            user.inspect(f"few-{page}")
+
+
+def test_a_drill_runs_on_a_cluster_of_its_own_and_leaves_nothing(tmp_path):
+    before = set(Path(gettempdir()).glob("trimq-drill-*"))
+    with visit(tmp_path, "standalone", "--memory") as user:
+        user.go("health")
+        user.press("Start a drill")
+        user.sees("Round 2 of 3")
+        user.press("Stop")
+        user.sees("The drill was stopped")
+        user.fill(rounds="2", fault="partition")
+        user.press("Start a drill")
+        user.sees("It held")
+        for language in ("en", "zh"):
+            user.speak(language)
+            user.inspect("drill")
+        user.press("开始演练")
+        user.sees("第 2 轮")
+    assert set(Path(gettempdir()).glob("trimq-drill-*")) <= before, "also when the console ends in the middle of one"
+
+
+def test_at_apache_what_cannot_work_says_why(tmp_path):
+    try:
+        java_home.built()
+    except java_home.NotToBeHad as error:
+        pytest.skip(str(error))
+    with (
+        apache("server5", tmp_path / "apache") as servers,
+        shop(servers.namesrv),
+        visit(tmp_path, "console", "-n", servers.namesrv) as user,
+    ):
+        for page, words in {
+            "topics": "billing",
+            "groups": "archive",
+            "waiting": "RocketMQ has no request for it",
+            "health": "The doctor cannot examine",
+            "accounts": "These brokers keep no accounts",
+            "cluster": "only with trimq",
+        }.items():
+            user.go(page)
+            user.sees(words)
+            user.inspect(f"apache-{page}")
+        work_with_topics_and_groups(user)

@@ -11,6 +11,7 @@ import pytest
 import trio
 from click.testing import CliRunner
 from trio_websocket import ConnectionClosed, open_websocket
+from wsproto.events import TextMessage
 
 import trimq
 from tests.client.conftest import broker, fresh
@@ -51,6 +52,10 @@ class Page:
 
     async def do(self, name, /, **arguments):
         number = await self.say(do=name, arguments=arguments)
+        return await self.hear(lambda said: said.get("id") == number)
+
+    async def log_in(self, user, secret):
+        number = await self.say(login={"user": user, "secret": secret})
         return await self.hear(lambda said: said.get("id") == number)
 
     async def watch(self, what, until=lambda data: True, /, **arguments):
@@ -126,6 +131,7 @@ async def test_a_page_of_a_named_origin_comes_from_elsewhere_and_needs_an_accoun
         open_page(port, Origin="https://mq.example") as page,
     ):
         assert page.hello["refused"]
+        assert "has no accounts" in (await page.log_in("anybody", "any secret"))["error"]
         assert (await page.do("send", topic="T", body="x"))["error"] == "log in first"
 
 
@@ -136,6 +142,15 @@ async def test_what_is_too_long_or_not_understood_ends_the_connection(broker):
                 await page.socket.send_message(wrong)
                 with pytest.raises(ConnectionClosed):
                     await page.hear(lambda said: False)
+
+
+async def test_fragments_count_together_and_are_refused_before_their_end(broker):
+    async with console(broker.namesrv) as port, open_page(port) as page:
+        for size in (server.MESSAGE_MAX_BYTES // 2, server.MESSAGE_MAX_BYTES // 2, 1):
+            await page.socket._send(TextMessage(" " * size, message_finished=False))
+        with pytest.raises(ConnectionClosed) as closed:
+            await page.hear(lambda said: False)
+        assert closed.value.reason.name == "MESSAGE_TOO_BIG"
 
 
 async def test_a_message_is_sent_found_and_traced(broker):
@@ -202,6 +217,8 @@ async def test_dead_letters_are_sent_again(broker):
             (letter,) = data["letters"]["rows"]
             assert (letter["of"], letter["preview"]) == ("bills", "spoilt")
             assert [each["group"] for each in (await page.watch("dead", lambda d: d["rows"]))["rows"]] == ["desk"]
+            (line,) = (await page.do("export_letters", group="desk"))["done"]["lines"]
+            assert json.loads(line)["body"] == "spoilt"
             place = f"{letter['queue']}@{letter['offset']}"
             done = (await page.do("redrive", group="desk", letters=place, body="mended"))["done"]
             assert (done["sent"], done["failed"]) == (1, 0)
@@ -280,3 +297,34 @@ async def test_where_accounts_exist_everybody_logs_in_and_does_what_the_account_
             await other.hear(lambda said: said.get("id") == number)
             assert isinstance((await other.watch("health"))["findings"], list)
             assert "done" in await other.do("delete_topic", name="orders")
+
+
+async def test_accounts_are_managed_by_admins_only(guarded):
+    namesrv, secrets = guarded
+    async with console(namesrv) as port, open_page(port) as admin, open_page(port) as till:
+        await admin.log_in("ops", secrets["ops"])
+        secret = (await admin.do("add_account", name="till", send="sales"))["done"]["secret"]
+        shown = await admin.watch("accounts")
+        assert shown["rows"][-1]["rights"] == [["Topic:sales", ["Pub"], "Allow", [], "Custom"]]
+        assert shown["audit"][0]["account"] == "ops"
+        assert secret not in json.dumps(shown)
+        await till.log_in("till", secret)
+        assert "done" in await till.do("send", topic="sales", body="x")
+        assert (await till.watch("accounts"))["denied"]
+        assert "refuses" in (await till.do("grant", name="till", send="*"))["error"]
+        assert "refuses" in (await till.do("drill"))["error"]
+        await admin.do("revoke", name="till", resource="Topic:sales")
+        assert "error" in await till.do("send", topic="sales", body="x")
+        await admin.do("remove_account", name="till")
+        assert "error" in await till.log_in("till", secret)
+
+
+async def test_a_token_ends_with_the_logout(guarded):
+    namesrv, secrets = guarded
+    async with console(namesrv) as port, open_page(port) as page, open_page(port) as later:
+        token = (await page.log_in("ops", secrets["ops"]))["done"]
+        await page.say(logout=token)
+        with pytest.raises(ConnectionClosed):
+            await page.hear(lambda said: False)
+        await later.say(token=token)
+        assert (await later.do("definitions"))["error"] == "log in first"

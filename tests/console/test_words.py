@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import ast
+import inspect
 import json
 import re
+from itertools import product
 from pathlib import Path
 
 import trimq.console
+from trimq.cli import doctor
 
 STATIC = Path(trimq.console.__file__).parent / "static"
 TEXT = r"'((?:[^'\\]|\\.)*)'"
@@ -33,6 +37,30 @@ def test_each_text_is_there_in_chinese() -> None:
     chinese = json.loads((STATIC / "zh.json").read_text(encoding="utf-8"))
     assert set(chinese) == texts()
     assert {english for english, other in chinese.items() if names(english) != names(other)} == set()
+
+
+def sentences(node: ast.AST) -> list[str]:
+    """The texts in a piece of the doctor's code, with X for what is filled in."""
+    match node:
+        case ast.Expr(ast.Constant()):
+            return []
+        case ast.Constant(str(text)):
+            return [text]
+        case ast.FormattedValue(value):
+            return sentences(value) if isinstance(value, ast.IfExp) else ["X"]
+        case ast.JoinedStr(parts):
+            return ["".join(each) for each in product(*map(sentences, parts))]
+    return [text for child in ast.iter_child_nodes(node) for text in sentences(child)]
+
+
+def test_each_sentence_of_the_doctor_is_there_in_chinese() -> None:
+    chinese = json.loads((STATIC / "findings.zh.json").read_text(encoding="utf-8"))
+    assert {english for english, other in chinese.items() if names(english) != names(other)} == set()
+    known = "|".join(".*".join(map(re.escape, re.split(r"\{\w+\}", english))) for english in chinese)
+    rules = [each for each in ast.parse(inspect.getsource(doctor)).body if "Finding(" in ast.unparse(each)]
+    said = [text for rule in rules for text in sentences(rule) if len(text.split()) > 3]
+    assert len(said) > 40
+    assert [text for text in said if not re.fullmatch(f"{known}|trimq [^,:]*", text)] == [], "add to findings.zh.json"
 
 
 def test_texts_of_users_never_become_markup() -> None:

@@ -50,6 +50,7 @@ class Browser:
         self._driver = driver
         options = {"args": arguments}
         wanted = {"browserName": "chrome", "goog:chromeOptions": options, "timeouts": {"script": int(SCRIPT_S * 1000)}}
+        wanted["goog:loggingPrefs"] = {"browser": "WARNING"}
         answer = self._call("POST", "/session", {"capabilities": {"alwaysMatch": wanted}})
         self._session = f"/session/{answer['sessionId']}"
         self.version: str = answer["capabilities"]["browserVersion"]
@@ -74,6 +75,14 @@ class Browser:
         found = self._call("POST", f"{self._session}/element", {"using": "css selector", "value": selector})
         element = next(iter(found.values()))
         self._call("POST", f"{self._session}/element/{element}/value", {"text": text})
+
+    def devtools(self, command: str, **parameters: object) -> None:
+        """A command of Chromium's own protocol."""
+        self._call("POST", f"{self._session}/goog/cdp/execute", {"cmd": command, "params": parameters})
+
+    def complaints(self) -> list[str]:
+        """Warnings and errors in the browser's console since the last call."""
+        return [each["message"] for each in self._call("POST", f"{self._session}/se/log", {"type": "browser"})]
 
     def screenshot(self, path: Path) -> None:
         path.write_bytes(base64.b64decode(self._call("GET", f"{self._session}/screenshot")))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from functools import partial
 
 import click
@@ -40,3 +41,6 @@ async def _run(namesrv: str, port: int, bind: str, origins: tuple[str, ...]) -> 
             fail(f"cannot listen on {bind}:{port}: {error.strerror or error}; choose another port with --port")
         host = f"[{bind}]" if ":" in bind else bind
         click.echo(f"console: http://{host}:{bound}/ (Ctrl-C ends it)")
+        with trio.open_signal_receiver(signal.SIGTERM) as signals:  # in good order: a drill has brokers to end
+            await anext(signals)
+        nursery.cancel_scope.cancel()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import insort
 from typing import Any
 
 from trimq.cli.account import change_rights, new_secret, rights_of
@@ -14,6 +15,8 @@ from trimq.wire.body.base import decode_body
 from trimq.wire.codes import RequestCode
 
 __all__ = ["Accounts"]
+
+TOGETHER_MS = 2_000
 
 
 class Accounts:
@@ -53,16 +56,22 @@ class Accounts:
                 rows.setdefault(user.username or "", row)["lacking"].remove(group)
         return {"rows": [rows[name] for name in sorted(rows)], "audit": await self._audit(), "silent": users.silent}
 
-    async def _audit(self) -> list[dict[str, object]]:
+    async def _audit(self) -> list[dict[str, Any]]:
+        """The newest first; a change that went to several groups is one row."""
         try:
             told = await self._desk.everywhere(RequestCode.LIST_AUDIT)
         except TrimqError:
             return []  # Apache's brokers keep none
         lines = [(it, group) for group, each in told.answers.items() for it in decode_body(each.body, list[AuditLine])]
-        return [
-            {"at": line.atMs, "account": line.account, "address": line.address, "what": line.what, "group": group}
-            for line, group in sorted(lines, key=lambda each: -each[0].atMs)[:ROWS_MAX]
-        ]
+        rows: list[dict[str, Any]] = []
+        for line, group in sorted(lines, key=lambda each: -each[0].atMs):
+            row = {"account": line.account, "address": line.address.rpartition(":")[0], "what": line.what}
+            recent = [each for each in rows if each["at"] < line.atMs + TOGETHER_MS]
+            if same := next((it for it in recent if row.items() <= it.items() and group not in it["groups"]), None):
+                insort(same["groups"], group)
+            elif len(rows) < ROWS_MAX:
+                rows.append({**row, "at": line.atMs, "groups": [group]})
+        return rows
 
     async def add_account(self, arguments: Arguments) -> object:
         """Its secret is told also when only some groups took it: nobody could log in there otherwise."""

@@ -5,6 +5,7 @@ What moves or deletes something shows first what it would do (`preview_*`).
 
 from __future__ import annotations
 
+import json
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
@@ -37,6 +38,7 @@ __all__ = ["Action", "Actions"]
 Action = Callable[[Arguments], Awaitable[object]]
 REDRIVEN_MAX = 10_000
 """Dead letters that one press of a button sends again."""
+EXPORTED_MAX_CHARS = 8 << 20
 
 
 class Actions:
@@ -50,7 +52,7 @@ class Actions:
         """All of them, by name."""
         names = (
             "send create_topic preview_delete_topic delete_topic preview_reset reset enable create_group delete_group"
-            " transfer cancel_timer redrive consume set_config definitions clone stack drill stop_drill"
+            " transfer cancel_timer redrive export_letters consume set_config definitions clone stack drill stop_drill"
         )
         owners = dict.fromkeys(names.split(), self) | dict.fromkeys(Accounts.ACTIONS, Accounts(self._desk))
         return {name: getattr(owner, name) for name, owner in owners.items()}
@@ -285,6 +287,17 @@ class Actions:
         done = await self._desk.admin.consume_directly(group, client, message)
         return {"by": client, "outcome": done.consumeResult, "remark": done.remark or "", "took": done.spentTimeMills}
 
+    async def export_letters(self, arguments: Arguments) -> object:
+        """A group's dead letters as lines of JSON, as many as fit into one answer."""
+        lines, room = list[str](), EXPORTED_MAX_CHARS
+        async with self._desk.admin.dead_letters(needed(arguments, "group")) as dead, aclosing(dead.read()) as letters:
+            async for letter in letters:
+                if room < 0:
+                    return {"lines": lines, "more": True}
+                lines.append(_exported(letter))
+                room -= len(lines[-1])
+        return {"lines": lines, "more": False}
+
     async def redrive(self, arguments: Arguments) -> object:
         """Send dead letters again: all that were not, or those named as `broker-a:0@17`, separated by spaces."""
         group = needed(arguments, "group")
@@ -316,6 +329,16 @@ class Actions:
                     break
         reason = str(failed[0].error) if failed else ""
         return {"sent": sent, "failed": len(failed), "reason": reason, "more": sent >= REDRIVEN_MAX}
+
+
+def _exported(letter: Buried) -> str:
+    row = {name: getattr(letter, name) for name in ("id", "topic", "tag", "keys", "attempts")}
+    row |= {"buried": letter.buried_at.isoformat(), "properties": dict(letter.properties)}
+    try:
+        row["body"] = letter.body.decode()
+    except UnicodeDecodeError:
+        row["body_hex"] = letter.body.hex()
+    return json.dumps(row, ensure_ascii=False)
 
 
 def _position(text: str) -> Position:

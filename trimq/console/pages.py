@@ -25,7 +25,7 @@ from trimq.cli.admin.traffic import counted
 from trimq.client.model import Queue, Received
 from trimq.console.desk import Desk
 from trimq.console.feeds import Arguments
-from trimq.errors import BadRequest, BrokerError, NoRoute, TrimqError
+from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.message.names import DLQ_PREFIX, dlq_topic, is_derived, is_system_group, is_system_topic
 from trimq.wire.body.route import KVTable
 from trimq.wire.body.running import ConsumerRunningInfo
@@ -35,7 +35,7 @@ from trimq.wire.body.stats import (
     read_consume_stats_list,
 )
 from trimq.wire.body.topic_config import SubscriptionGroupTable, TopicConfig, TopicConfigTable, TransactionList
-from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.codes import RequestCode
 
 __all__ = ["OWN_GROUPS", "ROWS_MAX", "Pages", "is_internal", "needed", "queue_of"]
 
@@ -482,8 +482,7 @@ class Pages:
                     }
                 )
         except TrimqError as error:
-            unknown = isinstance(error, BrokerError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
-            unable = "they are not trimq's, and RocketMQ has no request for it" if unknown else str(error)
+            unable = str(error)
         return {
             "rows": rows[:TIMERS_MAX],
             "more": len(rows) >= TIMERS_MAX,

@@ -34,6 +34,7 @@ import msgspec
 import trio
 from trio_websocket import ConnectionClosed, WebSocketConnection, wrap_server_stream
 
+from trimq.cli.admin.session import in_parallel, replicas
 from trimq.cli.doctor import examine_with
 from trimq.client.client import connect
 from trimq.console.accounts import Accounts
@@ -46,7 +47,7 @@ from trimq.console.sampler import Sampler
 from trimq.errors import Denied, TrimqError
 from trimq.remoting.gateway import origin_allowed
 from trimq.remoting.system import SystemClock
-from trimq.wire.codes import RequestCode
+from trimq.wire.codes import RequestCode, ResponseCode
 
 __all__ = ["serve_console"]
 
@@ -66,6 +67,8 @@ WAITING_MAX: Final = 256
 ACTION_S: Final = 60.0
 TAKE_S: Final = 30.0
 """A browser that takes nothing for so long is let go."""
+STRAGGLER_S: Final = 1.0
+"""A frozen replica holds up a login by so long."""
 ACCOUNTS_MAX: Final = 64
 TOKENS_MAX: Final = 1024
 """Beyond so many logins, the oldest has to be repeated."""
@@ -215,22 +218,20 @@ class _Console:
             nursery.start_soon(sampler.run)
             started(_Account(desk, feeds, Actions(desk, self._drills).table(), sampler, acted))
 
-    async def _needs_login(self) -> bool:
-        """Do the brokers turn away who has no account?"""
+    async def _guards(self) -> list[str]:
+        """Addresses of the replicas that turn away who has no account. Only they can check a secret."""
         assert self._nobody is not None, "it is opened before anything is served"
+        desk = self._nobody.desk
         try:
-            with trio.move_on_after(3):
-                await self._nobody.desk.everywhere(RequestCode.GET_ALL_TOPIC_CONFIG)
-        except Denied:
-            return True
+            codes = await _knock(desk, [each.address for each in await replicas(desk, None, None)])
         except TrimqError:
-            pass  # who is not to be asked turns nobody away, and serves nobody either
-        return False
+            return []  # who is not to be asked turns nobody away, and serves nobody either
+        return [address for address, code in codes.items() if code == ResponseCode.NO_PERMISSION]
 
     async def _log_in(self, user: str, secret: str) -> str:
         """A token for this account. Raises `TrimqError`."""
         async with self._logins:  # one guess at a time
-            if not await self._needs_login():  # such brokers take any secret
+            if not (guards := await self._guards()):
                 raise Denied("the cluster has no accounts, or does not answer", advice="")
             account = self._accounts.get((user, secret))
             if account is None:
@@ -246,13 +247,13 @@ class _Console:
 
                 account = await self._nursery.start(host)
                 try:
-                    await _prove(account)
+                    await _prove(account.desk, guards)
                 except BaseException:
                     scope.cancel()
                     raise
                 self._accounts[user, secret] = account
             else:
-                await _prove(account)
+                await _prove(account.desk, guards)
             if len(self._tokens) >= TOKENS_MAX:
                 del self._tokens[next(iter(self._tokens))]
             token = f"{random.SystemRandom().getrandbits(128):032x}"
@@ -345,7 +346,7 @@ class _Console:
                 request = await wrap_server_stream(nursery, _Replayed(stream, head), max_message_size=MESSAGE_MAX_BYTES)
                 socket = await request.accept()
             if not opening.cancelled_caught:
-                needs_login = await self._needs_login()
+                needs_login = bool(await self._guards())
                 browser = _Browser(socket, nursery, self._log_in, self._tokens)
                 if not needs_login and own:
                     browser.account = self._nobody
@@ -478,14 +479,27 @@ class _Browser:
         return token
 
 
-async def _prove(account: _Account) -> None:
-    """Raises `TrimqError`, after a second, unless the brokers take this account."""
-    try:
-        if not (await account.desk.everywhere(RequestCode.GET_ALL_TOPIC_CONFIG)).answers:
-            raise Denied("no broker is there to check the secret", advice="")
-    except TrimqError:
+async def _knock(desk: Desk, addresses: Sequence[str]) -> dict[str, int]:
+    """How replicas answer what every account may ask. It needs no leader: people log in when there is none."""
+    codes: dict[str, int] = {}
+    scope = trio.CancelScope()
+
+    async def one(address: str) -> None:
+        with suppress(TrimqError):
+            ok = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION)
+            codes[address] = (await desk.ask(address, RequestCode.GET_ALL_TOPIC_CONFIG, ok=ok)).code
+            scope.deadline = trio.current_time() + STRAGGLER_S
+
+    with scope:
+        await in_parallel(addresses, one)
+    return codes
+
+
+async def _prove(desk: Desk, guards: Sequence[str]) -> None:
+    """Raises `Denied`, after a second, unless one of them takes this account."""
+    if ResponseCode.SUCCESS not in (await _knock(desk, guards)).values():
         await trio.sleep(1)
-        raise
+        raise Denied("the brokers do not take this user with this secret", advice="")
 
 
 def _looks(feeds: Feeds) -> str:
@@ -519,7 +533,7 @@ def _kinds(desk: Desk, sampler: Sampler, drills: Drills, acted: News) -> dict[st
         "settings": Feed(pages.settings, 30.0, acted),
         "search": Feed(pages.search, 10.0, acted),
         "health": Feed(health, 15.0),
-        "accounts": Feed(Accounts(desk).page, 10.0, acted),
+        "accounts": Feed(Accounts(desk).page, 30.0, acted),
         "drill": Feed(drill, 60.0, drills.news),
     }
 

@@ -2,14 +2,15 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ago, ask, button, field, groupLink, link, nothing, say, silent, table } from './parts.js';
+import { address, ago, ask, button, dialogs, download, field, groupLink, link, nothing, run, say, silent, table } from './parts.js';
 import { rows } from './messages.js';
 import { count, number, t } from './words.js';
 
 const chosen = new Set();
+window.addEventListener('hashchange', () => chosen.clear());
 const key = (each) => `${each.queue}@${each.offset}`;
 
-function redrive(group, letters, total, redraw) {
+function redrive(group, letters) {
   const single = letters.length === 1 && !letters[0].binary && letters[0].size <= 200 ? letters[0] : null;
   ask({
     title: letters.length ? t('Send {letters} again', { letters: count(letters.length, 'dead letter') }) : t('Send all that were not sent again yet'),
@@ -23,11 +24,17 @@ function redrive(group, letters, total, redraw) {
       if (single && form.body === single.preview) delete form.body;
       const done = await act('redrive', { group, letters: letters.map(key).join(' '), ...form });
       chosen.clear();
-      redraw();
       say([t('{letters} sent again.', { letters: count(done.sent, 'dead letter') }), done.failed ? t('{n} could not be sent: {reason}', { n: number(done.failed), reason: done.reason }) : ''].join(' '));
     },
   });
 }
+
+const save = (group) =>
+  run('export_letters', { group }, ({ lines, more }) => {
+    download(`${group}.jsonl`, lines.map((each) => `${each}\n`).join(''));
+    const letters = count(lines.length, 'dead letter');
+    return more ? t('Only the first {letters} are saved; trimq admin dlq list --json has more.', { letters }) : t('{letters} saved.', { letters });
+  });
 
 const list = (data) => [
   h('h1', {}, t('Dead letters')),
@@ -45,20 +52,20 @@ const list = (data) => [
 function one(data) {
   const letters = data.letters.rows;
   const picked = letters.filter((each) => chosen.has(key(each)));
-  const redraw = () => window.dispatchEvent(new Event('hashchange'));
   const toggle = (each) => (event) => {
     if (event.currentTarget.checked) chosen.add(key(each));
     else chosen.delete(key(each));
-    redraw();
+    dialogs.redraw();
   };
   return [
     h('div.bar', {},
       h('h1', {}, t('Dead letters of'), ' ', groupLink(data.group)),
-      button(t('Send chosen ones again …'), () => redrive(data.group, picked, data.total, redraw), { disabled: !picked.length }),
-      button(t('Send all again …'), () => redrive(data.group, [], data.total, redraw), { disabled: !data.total })),
+      button(t('Save as a file'), () => save(data.group), { disabled: !data.total }),
+      button(t('Send chosen ones again …'), () => redrive(data.group, picked), { disabled: !picked.length }),
+      button(t('Send all again …'), () => redrive(data.group, []), { disabled: !data.total })),
     letters.length
       ? [h('p.soft', {}, data.total > letters.length ? t('The newest {n} of {total}', { n: number(letters.length), total: number(data.total) }) : count(data.total, 'dead letter')),
-         rows(t('Dead letters'), letters, [['', (each) => h('input', { type: 'checkbox', checked: chosen.has(key(each)), onchange: toggle(each), 'aria-label': t('Choose {id}', { id: each.id }) })], [t('topic'), (each) => each.of, { class: 'name' }]])]
+         rows(t('Dead letters'), letters, [['', (each) => h('input', { type: 'checkbox', checked: chosen.has(key(each)), onchange: toggle(each), 'aria-label': t('Choose {id}', { id: each.id }) })], [t('topic'), (each) => each.of, { class: 'name', wide: 1 }]])]
       : nothing(t('This group has no dead letters.')),
   ];
 }

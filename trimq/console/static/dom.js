@@ -17,7 +17,11 @@ const flat = (kids) => kids.flat(Infinity).filter((kid) => kid !== null && kid !
 // Make the children of an element what is described.
 export function draw(parent, ...kids) {
   const keyed = new Map();
-  for (const node of parent.childNodes) if (node.key !== undefined) keyed.set(node.key, node);
+  const wanted = new Set(flat(kids).map((kid) => kid.props?.key));
+  for (const node of [...parent.childNodes].filter((each) => each.key !== undefined)) {
+    if (wanted.has(node.key)) keyed.set(node.key, node);
+    else node.remove(); // now, or all that follow it would be moved, and lose the focus
+  }
   let at = parent.firstChild;
   for (const kid of flat(kids)) {
     if (typeof kid !== 'object') {

@@ -2,8 +2,8 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ago, ask, button, facts, field, filter, go, groupLink, input, link, local, note, nothing, run, say, section, silent, table, topicLink, typed, unlocal } from './parts.js';
-import { count, number, rate, span, t } from './words.js';
+import { address, ago, ask, button, consumeLine, facts, field, filter, go, groupLink, input, link, local, measure, note, nothing, run, say, section, silent, table, topicLink, typed, unlocal } from './parts.js';
+import { count, finding, number, rate, span, t } from './words.js';
 
 function trend(each) {
   if (!each.behind) return h('span.soft', {}, '–');
@@ -14,10 +14,10 @@ function trend(each) {
 
 // How late a group is, in words.
 function sentence(each) {
-  if (!each.behind) return [h('span.good', {}, t('Has read everything')), '.'];
+  if (!each.behind) return h('span.good', {}, t('Has read everything'));
   const behind = count(each.behind, 'message');
-  const end = each.trend < -0.05 ? ` ${t('At this pace it is through in {span}.', { span: span((1000 * each.behind) / -each.trend) })}` : '';
-  return [t('{messages} behind', { messages: behind }), each.since ? `, ${t('{span} late', { span: span(Date.now() - each.since) })}` : '', each.trend > 0.05 ? [' ', h('b.bad', {}, t('and growing'))] : '', '.', end];
+  const end = each.trend < -0.05 ? ` · ${t('At this pace it is through in {span}.', { span: span((1000 * each.behind) / -each.trend) })}` : '';
+  return [t('{messages} behind', { messages: behind }), each.since ? ` · ${t('{span} late', { span: span(Date.now() - each.since) })}` : '', each.trend > 0.05 ? [' ', h('b.bad', {}, t('and growing'))] : '', end];
 }
 
 // Reset and skip show first what they would do.
@@ -26,7 +26,10 @@ function move(group, topics, skip) {
     const to = skip ? 'last' : form.to === 'time' ? unlocal(form.time) : form.to;
     const topic = form.topic || topics[0];
     if (!to || !topic) return;
-    const asked = (now.state.asked = `${topic} ${to}`);
+    const asked = `${topic} ${to}`;
+    if (asked === now.state.asked) return;
+    Object.assign(now.state, { asked, seen: null }); // the button waits for this preview
+    now.redraw();
     let seen;
     try {
       seen = await act('preview_reset', { group, topic, to });
@@ -53,7 +56,7 @@ function move(group, topics, skip) {
         h('label.check', {}, h('input', { type: 'radio', name: 'to', value: 'time', checked: true }), t('from a time'), input('time', { type: 'datetime-local', step: 1, value: first.time, 'aria-label': t('Time') })),
         h('label.check', {}, h('input', { type: 'radio', name: 'to', value: 'first' }), t('from the first message that is kept')),
         h('label.check', {}, h('input', { type: 'radio', name: 'to', value: 'last' }), t('with what comes from now on'))),
-      effect(now.state.seen),
+      h('section', {}, effect(now.state.seen)),
       skip ? typed(group) : null,
     ],
     run: async (form, now) => {
@@ -103,6 +106,32 @@ function make() {
   });
 }
 
+function change(name, retries) {
+  ask({
+    title: t('Change {name}', { name }),
+    button: t('Change'),
+    body: () => field(t('Attempts before a message is a dead letter'), input('retries', { type: 'number', min: 0, value: retries, required: true })),
+    run: (form) => act('create_group', { name, ...form }),
+  });
+}
+
+function clone(group, retries) {
+  ask({
+    title: t('A new group that stands where {group} does', { group }),
+    button: t('Create'),
+    body: () => field(t('Name'), input('name', { required: true, maxlength: 120 })),
+    run: async ({ name }) => {
+      await act('clone', { group, name, retries });
+      go('groups', name);
+    },
+  });
+}
+
+async function stack(group, client) {
+  const text = await act('stack', { group, client }).catch((error) => error.message);
+  ask({ title: t('What {client} is doing', { client }), body: () => h('pre.text', { tabindex: 0 }, text || t('This client does not tell; RocketMQ’s Java clients do.')) });
+}
+
 function list(data, at) {
   return [
     h('div.bar', {}, h('h1', {}, t('Consumer groups')), button(t('New group'), make)),
@@ -111,18 +140,18 @@ function list(data, at) {
     data.rows.length
       ? table(t('Consumer groups'), [
           [t('group'), (each) => [groupLink(each.name), each.enabled ? null : h('small.warn', {}, ' ', t('paused')), each.warnings.length ? h('small.bad', { title: each.warnings.join('; ') }, ' ', t('gets only a part')) : null], { class: 'name' }],
-          [t('behind'), (each) => number(each.behind), { right: true }],
-          [t('trend'), trend, { right: true, class: 'line' }],
+          [t('behind'), (each) => measure(each.behind, data.rows[0].behind, number(each.behind), 'warn'), { right: true }],
+          [t('trend'), trend, { right: true, wide: 1, class: 'line' }],
           [t('late'), (each) => (each.behind && each.since ? span(Date.now() - each.since) : h('span.soft', {}, '–')), { right: true, class: 'line' }],
           [t('members'), (each) => (each.members ? number(each.members) : h('span', { class: each.behind ? 'bad' : 'soft' }, t('none'))), { right: true }],
           [t('reads'), (each) => each.topics.slice(0, 3).map((name, i) => [i ? ', ' : null, topicLink(name)]).concat(each.topics.length > 3 ? ` +${number(each.topics.length - 3)}` : null), { wide: 1 }],
           [t('retries'), (each) => number(each.retries), { right: true, wide: 2 }],
         ], data.rows, { key: (each) => each.name })
-      : nothing(at.all.q ? t('No group has {word} in its name.', { word: at.all.q }) : t('Nobody has consumed yet. A group appears with its first member:'), at.all.q ? null : h('code', {}, 'trimq consume TOPIC --group NAME')),
+      : nothing(at.all.q ? t('No group has {word} in its name.', { word: at.all.q }) : t('Nobody has consumed yet. A group appears with its first member:'), at.all.q ? null : consumeLine('TOPIC')),
     data.total > data.rows.length ? h('p.soft', {}, t('The first {n} of {total}: a part of the name narrows it down.', { n: number(data.rows.length), total: number(data.total) })) : null,
     data.producers.length && !at.all.q ? section(t('Who sends'), null, table(t('Who sends'), [
       [t('producer group'), (each) => each.group, { class: 'name' }],
-      [t('client'), (each) => each.id],
+      [t('client'), (each) => each.id, { class: 'wrap' }],
       [t('from'), (each) => `${each.address} ${each.language}`, { wide: 1, class: 'soft' }],
     ], data.producers, { key: (each) => `${each.group} ${each.id}` })) : null,
   ];
@@ -138,11 +167,13 @@ function one(data) {
       button(settings.enabled ? t('Pause') : t('Go on'), () => run('enable', { group: name, on: settings.enabled ? 'no' : 'yes' }, settings.enabled ? t('{name} gets no messages until it may go on.', { name }) : t('{name} gets messages again.', { name }))),
       topics.length ? button(t('Reset …'), () => move(name, topics, false)) : null,
       topics.length ? button(t('Skip …'), () => move(name, topics, true)) : null,
+      topics.length ? button(t('Clone …'), () => clone(name, settings.retries)) : null,
+      button(t('Change'), () => change(name, settings.retries)),
       button(t('Delete'), () => remove(name, members.length))),
     h('p.lead', {}, sentence({ ...data, members: members.length })),
     settings.enabled ? null : note('warn', t('It is paused: brokers give it nothing.')),
     data.behind && !members.length ? note('bad', t('Nobody of this group is connected.')) : null,
-    data.warnings.map((each) => note('bad', each)),
+    data.warnings.map((each) => note('bad', finding(each))),
     silent(data.silent),
     facts(
       [t('behind'), number(data.behind)],
@@ -150,29 +181,30 @@ function one(data) {
       [t('members'), number(members.length)],
       [t('dead letters'), data.dead ? link(address('dead', name), number(data.dead)) : '0'],
       [t('attempts'), number(settings.retries)]),
-    section(t('Queues'), null,
-      queues.length
-        ? table(t('Queues'), [
-            [t('topic'), (each) => (each.topic.startsWith('%') ? h('span.soft', {}, t('retries')) : topicLink(each.topic)), { class: 'name' }],
-            [t('queue'), (each) => `${each.group}:${each.id}`, { class: 'line' }],
-            [t('behind'), (each) => number(each.behind), { right: true }],
-            [t('next'), (each) => (each.behind ? link(address('messages', '', { topic: each.topic, queue: `${each.group}:${each.id}`, offset: each.at }), number(each.at)) : number(each.at)), { right: true }],
-            [t('last one stored'), (each) => ago(each.last), { right: true, wide: 1, class: 'line' }],
-            [t('held by'), (each) => each.member || h('span.soft', {}, '–'), { wide: 2, class: 'soft' }],
-          ], worst, { key: (each) => `${each.topic} ${each.group}:${each.id}` })
-        : nothing(t('It has not read any queue.'))),
     section(t('Members'), null,
       members.length
         ? table(t('Members'), [
-            [t('client'), (each) => each.id, { class: 'name' }],
+            [t('client'), (each) => each.id, { class: 'name wrap' }],
             [t('queues'), (each) => (each.queues === null ? '–' : number(each.queues)), { right: true }],
             [t('done/s'), (each) => (each.rate === null ? '–' : rate(each.rate)), { right: true }],
             [t('takes'), (each) => (each.took === null ? '–' : span(each.took)), { right: true, wide: 1 }],
             [t('failed, last minute'), (each) => (each.failed === null ? '–' : h('span', { class: each.failed ? 'bad' : null }, number(each.failed))), { right: true, wide: 1 }],
             [t('wants'), (each) => Object.entries(each.wants).map(([topic, what]) => (what === '*' ? topic : `${topic}: ${what}`)).join(', '), { wide: 2 }],
             [t('from'), (each) => `${each.address} ${each.language}`, { wide: 2, class: 'soft' }],
+            ['', (each) => button(t('Stack'), () => stack(name, each.id)), { right: true }],
           ], members, { key: (each) => each.id })
         : nothing(t('Nobody is connected.'))),
+    section(t('Queues'), null,
+      queues.length
+        ? table(t('Queues'), [
+            [t('topic'), (each) => (each.topic.startsWith('%') ? h('span.soft', {}, t('retries')) : topicLink(each.topic)), { class: 'name' }],
+            [t('queue'), (each) => `${each.group}:${each.id}`, { class: 'line' }],
+            [t('behind'), (each) => measure(each.behind, worst[0].behind, number(each.behind), 'warn'), { right: true }],
+            [t('next'), (each) => (each.behind ? link(address('messages', '', { topic: each.topic, queue: `${each.group}:${each.id}`, offset: each.at }), number(each.at)) : number(each.at)), { right: true }],
+            [t('last one stored'), (each) => ago(each.last), { right: true, wide: 1, class: 'line' }],
+            [t('held by'), (each) => each.member || h('span.soft', {}, '–'), { wide: 2, class: 'soft' }],
+          ], worst, { key: (each) => `${each.topic} ${each.group}:${each.id}` })
+        : nothing(t('It has not read any queue.'))),
   ];
 }
 

@@ -1,6 +1,9 @@
 // The one connection: feeds that are watched, and actions. It comes back by itself, and takes up its watches again.
 
+import { t } from './words.js';
+
 const AGAIN_MS = 1000;
+const MESSAGE_MAX_BYTES = 256 << 10;
 const TOKEN = 'trimq.token';
 
 let socket = null;
@@ -19,7 +22,7 @@ export function open() {
   socket = new WebSocket(`${location.protocol === 'https:' ? 'wss' : 'ws'}://${location.host}/live`);
   socket.onmessage = (event) => hear(JSON.parse(event.data));
   socket.onclose = () => {
-    for (const [, reject] of answers.values()) reject(new Error('the connection to the console broke: look whether it was done'));
+    for (const [, reject] of answers.values()) reject(new Error(t('The connection to the console broke: look whether it was done.')));
     answers.clear();
     become('lost');
     setTimeout(open, AGAIN_MS);
@@ -54,12 +57,14 @@ async function enter() {
 
 export async function logIn(user, secret) {
   sessionStorage.setItem(TOKEN, await ask({ login: { user, secret } }));
+  line.hello.login = true;
   begin();
 }
 
 export function logOut() {
+  say({ logout: sessionStorage.getItem(TOKEN) });
   sessionStorage.removeItem(TOKEN);
-  socket.close();
+  location.reload();
 }
 
 const say = (what) => socket.send(JSON.stringify(what));
@@ -67,7 +72,8 @@ const say = (what) => socket.send(JSON.stringify(what));
 function ask(what) {
   const id = ++serial;
   return new Promise((resolve, reject) => {
-    if (socket?.readyState !== WebSocket.OPEN) return reject(new Error('there is no connection to the console'));
+    if (socket?.readyState !== WebSocket.OPEN) return reject(new Error(t('no connection to the console')));
+    if (new Blob([JSON.stringify({ ...what, id })]).size > MESSAGE_MAX_BYTES) return reject(new Error(t('The console takes 256 KiB at most; trimq send takes more.')));
     answers.set(id, [resolve, reject]);
     return say({ ...what, id });
   });

@@ -2,7 +2,7 @@
 
 import { draw, h } from './dom.js';
 import { line, logIn, logOut, open, watch } from './live.js';
-import { address, close, dialog, dialogs, field, go, input, link, note, toast } from './parts.js';
+import { close, dialog, dialogs, field, go, input, link, note, shell, toast } from './parts.js';
 import { language, other, otherName, rate, span, speak, t } from './words.js';
 import cluster, { verdict } from './cluster.js';
 import topics from './topics.js';
@@ -12,22 +12,35 @@ import waiting from './waiting.js';
 import dead from './dead.js';
 import health from './health.js';
 import settings from './settings.js';
+import accounts from './accounts.js';
 import search from './search.js';
 
-const PAGES = { cluster, topics, groups, messages, waiting, dead, health, settings };
+const PAGES = { cluster, topics, groups, messages, waiting, dead, health, accounts, settings };
 const HIDDEN = { search };
+const ICONS = {
+  cluster: 'M6 1.5h4v4H6zM1.5 10.5h4v4h-4zM10.5 10.5h4v4h-4zM6.5 5.5l-3 5M9.5 5.5l3 5M5.5 12.5h5',
+  topics: 'M2 3.5h12M2 8h8M2 12.5h12M13 8h1',
+  groups: 'M1.5 8h13M5 8l4-5h5.5M5 8l4 5h5.5',
+  messages: 'M1.5 3h13v10h-13zM2 4l6 5 6-5',
+  waiting: 'M8 1.5a6.5 6.5 0 1 0 .01 0M8 4.5V8l2.5 2',
+  dead: 'M1.5 9v5h13V9M5.5 3l5 5M10.5 3l-5 5',
+  health: 'M1 8.5h3L6 3l4 10 2-4.5h3',
+  accounts: 'M8 1.5a3 3 0 1 0 .01 0M2.5 14.5c0-6 11-6 11 0',
+  settings: 'M2 4.5h12M2 11.5h12M5.5 2v5M10.5 9v5',
+};
 const LATE = 3;
 const THEMES = ['', 'light', 'dark'];
 
 let at = { page: 'cluster', name: '', all: {} };
 let shown = { data: null, error: '', heard: 0 };
 let pulse = null;
-let leave = () => {};
+let beside = {}; // readings of the further feeds that a page names
+let leaves = [];
 
 function read() {
   const [path, query] = location.hash.replace(/^#\/?/, '').split('?');
   const [page, name = ''] = path.split('/');
-  return { page: PAGES[page] || HIDDEN[page] ? page : 'cluster', name: decodeURIComponent(name), all: Object.fromEntries(new URLSearchParams(query)) };
+  return { page: Object.hasOwn({ ...PAGES, ...HIDDEN }, page) ? page : 'cluster', name: new URLSearchParams(`name=${name}`).get('name'), all: Object.fromEntries(new URLSearchParams(query)) };
 }
 
 const page = () => PAGES[at.page] ?? HIDDEN[at.page];
@@ -36,17 +49,22 @@ function turn() {
   const before = at;
   at = read();
   if (dialogs.now) close();
-  leave();
+  leaves.forEach((leave) => leave());
   const feed = page().feed(at);
-  const same = before.page === at.page && before.name === at.name && feed?.[0] === shown.feed;
-  shown = same ? { ...shown, old: true } : { data: null, error: '', heard: 0, feed: feed?.[0] };
-  leave = feed
-    ? watch(feed[0], feed[1], (reading) => {
-        shown = reading.error ? { ...shown, error: reading.error, heard: Date.now() } : { data: reading.data, error: '', heard: Date.now(), feed: feed[0] };
+  const same = before.page === at.page && before.name === at.name && feed[0] === shown.feed;
+  shown = same ? { ...shown, old: true } : { data: null, error: '', heard: 0, feed: feed[0] };
+  beside = {};
+  leaves = [
+    watch(...feed, ({ data, error = '' }) => {
+      shown = error && !shown.old ? { ...shown, error } : { data, error, heard: Date.now(), feed: feed[0] };
+      paint();
+    }),
+    ...(page().beside ?? []).map((name) =>
+      watch(name, {}, ({ data }) => {
+        beside[name] = data;
         paint();
-      })
-    : () => {};
-  if (!feed) shown = { data: {}, error: '', heard: Date.now() };
+      })),
+  ];
   paint();
   if (!same) {
     window.scrollTo(0, 0);
@@ -54,26 +72,14 @@ function turn() {
   }
 }
 
-// A terminal's line: names that a shell would take apart stand in quotes.
-const quoted = (text) => (/^[\w.:@%+=,/;-]+$/.test(text) && !text.includes(';') ? text : `'${text.replace(/'/g, "'\\''")}'`);
-
+// A page names a command of `trimq admin`, or with ! one of `trimq`.
 function command() {
-  const words = page().command(at);
-  if (!words) return null;
-  const [name, ...rest] = Array.isArray(words) ? words : [words];
-  const start = name.startsWith('!') ? ['trimq', name.slice(1)] : ['trimq', 'admin', name];
-  const namesrv = line.hello?.namesrv ?? '';
-  const text = [...start, ...rest.map((each) => quoted(String(each))), ...(namesrv === '127.0.0.1:9876' ? [] : ['-n', quoted(namesrv)])].join(' ');
-  return h('footer.terminal', {},
+  const [name, ...rest] = page().command(at);
+  const since = Math.floor((Date.now() - shown.heard) / 1000);
+  return h('footer.terminal', { key: 'terminal' },
     h('span.soft', {}, t('In a terminal')),
-    h('code', { tabindex: 0 }, text),
-    h('button', { type: 'button', onclick: (event) => copy(event.currentTarget, text) }, t('Copy')));
-}
-
-async function copy(node, text) {
-  await navigator.clipboard.writeText(text);
-  node.textContent = t('Copied');
-  setTimeout(() => (node.textContent = t('Copy')), 1500);
+    shell(...(name.startsWith('!') ? [name.slice(1)] : ['admin', name]), ...rest),
+    shown.data ? h('small', {}, since ? t('read {span} ago', { span: span(1000 * since) }) : t('read just now')) : null);
 }
 
 function theme() {
@@ -93,17 +99,17 @@ function top() {
   return h('header.top', {},
     h('a.skip', { href: '#content', onclick: (event) => { event.preventDefault(); document.getElementById('content').focus(); } }, t('To the content')),
     h('a.brand', { href: '#/cluster' }, h('img', { src: 'icon.svg', alt: '', width: 22, height: 22 }), 'trimq'),
-    h('div.state', { role: 'status' }, line.state !== 'open' && line.state !== 'connecting' ? h('span.bad', {}, t('no connection to the console')) : said ? link('#/cluster', h(`span.dot.${said[0][0]}`, {}), said[0][1]) : t('connecting …')),
-    pulse ? h('div.rates', { title: t('messages a second, sent and received') }, h('span.in', {}, rate(pulse.in)), h('small', {}, ` ${t('in/s')} `), h('span.out', {}, rate(pulse.out)), h('small', {}, ` ${t('out/s')}`)) : null,
+    h('div.state', { role: 'status' }, line.state === 'lost' ? h('span.bad', {}, t('no connection to the console')) : ['login', 'refused'].includes(line.state) ? null : said ? link('#/cluster', h(`span.dot.${said[0][0]}`, {}), said[0][1]) : t('connecting …')),
+    pulse && !pulse.groups.some((each) => each.hidden) ? h('div.rates', { title: t('messages a second, sent and received') }, h('span.in', {}, rate(pulse.in)), h('small', {}, ` ${t('in/s')} `), h('span.out', {}, rate(pulse.out)), h('small', {}, ` ${t('out/s')}`)) : null,
     h('form.search', { role: 'search', 'aria-label': t('Search'), onsubmit: (event) => { event.preventDefault(); const text = new FormData(event.currentTarget).get('text').trim(); if (text) go('search', '', { q: text }); } },
       h('input', { type: 'search', name: 'text', id: 'search', 'aria-label': t('Search for a topic, a group or a message id'), placeholder: t('Topic, group, message id  /') })),
     h('div.switches', {},
       h('button', { type: 'button', onclick: () => speak(other), lang: other }, otherName),
       h('button.theme', { type: 'button', onclick: nextTheme, title: look, 'aria-label': look }, { '': '◐', light: '○', dark: '●' }[theme()]),
-      line.hello?.login ? h('button', { type: 'button', onclick: logOut }, t('Log out')) : null));
+      line.hello?.login && line.state === 'open' ? h('button', { type: 'button', onclick: logOut }, t('Log out')) : null));
 }
 
-const navigation = () => h('nav', { 'aria-label': t('Pages') }, Object.entries(PAGES).map(([name, each]) => h('a', { href: `#/${name}`, 'aria-current': name === at.page ? 'page' : null }, each.title({}))));
+const navigation = () => h('nav', { 'aria-label': t('Pages') }, Object.entries(PAGES).map(([name, each]) => h('a', { href: `#/${name}`, 'aria-current': name === at.page ? 'page' : null }, h('svg', { viewBox: '0 0 16 16', 'aria-hidden': 'true' }, h('path', { d: ICONS[name] })), each.title({}))));
 
 function age() {
   const [since, spanned] = [Date.now() - shown.heard, page().every ?? 5000];
@@ -117,10 +123,12 @@ function content() {
   if (line.state === 'login') return login();
   if (line.state === 'lost' && !shown.data)
     return [h('h1', {}, t('The console does not answer')), h('p', {}, t('It has ended, or it does not serve pages of {origin}: then start it with --origin {origin}. This page tries again every second.', { origin: location.origin }))];
+  const all = (fits) => pulse?.groups.length > 0 && pulse.groups.every(fits);
   return [
+    shown.error && !shown.data ? h('h1', {}, page().title(at)) : null,
     shown.error ? note('bad', shown.error) : null,
     age(),
-    shown.data ? page().view(shown.data, at) : shown.error ? null : h('p.soft.patience', {}, t('Reading …')),
+    shown.data ? page().view(shown.data, at, { ...beside, foreign: all((each) => !each.ours), blind: all((each) => !each.ours || each.hidden) }) : shown.error ? null : h('p.soft.patience', {}, t('Reading …')),
   ];
 }
 
@@ -137,7 +145,7 @@ function login() {
     }
     paint();
   };
-  return h('form.login', { onsubmit: submit },
+  return h('form.card.login', { onsubmit: submit },
     h('h1', {}, t('Log in')),
     h('p', {}, t('With an account of the cluster: it decides what you may see and do.')),
     field(t('User'), input('user', { required: true, autocomplete: 'username' })),
@@ -151,9 +159,9 @@ function paint() {
   draw(document.body,
     top(),
     navigation(),
-    h('main', { id: 'content', tabindex: -1, class: shown.old ? 'old' : null }, content()),
+    h('main', { id: 'content', key: `${at.page}/${at.name}`, tabindex: -1, class: shown.old ? 'old' : null }, content()),
     line.state === 'open' ? command() : null,
-    h('div.toast', { role: 'status', class: told ? 'told' : null }, told ? [toast.text, toast.link ? [' ', link(toast.link.to, toast.link.text)] : null] : null),
+    h('div.toast', { key: 'toast', role: 'status', class: told ? 'told' : null }, told ? [toast.text, toast.link ? [' ', link(toast.link.to, toast.link.text)] : null] : null),
     dialog());
   const asked = document.querySelector('dialog');
   if (asked && !asked.open) asked.showModal();

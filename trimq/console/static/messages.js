@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ask, button, facts, field, go, groupLink, input, link, local, moment, note, nothing, say, section, sendDialog, table, topicLink, unlocal } from './parts.js';
+import { address, ask, button, consumeLine, facts, field, go, groupLink, input, link, local, moment, note, nothing, say, section, sendDialog, table, topicLink, unlocal } from './parts.js';
 import { count, number, size, span, t } from './words.js';
 
 const place = (each) => address('messages', '', { topic: each.topic, queue: each.queue, offset: each.offset });
@@ -12,7 +12,7 @@ export const rows = (label, all, before = []) =>
   table(label, [
     ...before,
     [t('stored'), (each) => link(place(each), moment(each.at, { fine: true })), { class: 'line' }],
-    [t('text'), (each) => (each.preview ? h('span', { class: each.binary ? 'soft' : null, title: each.binary ? t('no text: its bytes') : null }, each.preview) : h('span.soft', {}, t('empty'))), { class: 'body' }],
+    [t('text'), (each) => (each.preview ? h('a', { href: place(each), tabindex: -1, class: each.binary ? 'soft' : null, title: each.binary ? t('no text: its bytes') : null }, each.preview) : h('span.soft', {}, t('empty'))), { class: 'body' }],
     [t('tag'), (each) => each.tag ?? '', { wide: 1 }],
     [t('keys'), (each) => each.keys.join(' '), { wide: 1, class: 'line' }],
     [t('size'), (each) => size(each.size), { right: true, wide: 1, class: 'line' }],
@@ -100,19 +100,19 @@ function one(data) {
       data.tag ? [t('tag'), data.tag] : null,
       data.keys.length ? [t('keys'), data.keys.join(' ')] : null,
       [t('sent by'), data.host]),
-    h('pre.text', { tabindex: 0, 'aria-label': t('Text') }, pretty(data) || t('empty')),
+    h('pre.text', { tabindex: 0, role: 'region', 'aria-label': t('Text') }, pretty(data) || t('empty')),
     data.binary ? note('plain', t('This is no text: these are its bytes.')) : null,
     data.cut ? note('plain', t('Only its beginning is shown.')) : null,
     section(t('Who has had it'), null,
       data.tracks.length
         ? table(t('Who has had it'), [
             [t('group'), (each) => groupLink(each.group), { class: 'name' }],
-            ['', (each) => { const [level, text] = (TRACKS[each.kind] ?? TRACKS.UNKNOWN)(); return h(`span.${level}`, {}, text, each.detail ? `: ${each.detail}` : ''); }],
+            [t('state'), (each) => { const [level, text] = (TRACKS[each.kind] ?? TRACKS.UNKNOWN)(); return h(`span.${level}`, {}, text, each.detail ? `: ${each.detail}` : ''); }],
           ], data.tracks)
-        : nothing(t('No consumer group reads this topic.'))),
+        : nothing(t('No consumer group reads this topic.'), data.topic.startsWith('%') ? null : consumeLine(data.topic))),
     data.steps.length ? section(t('Trace'), null, table(t('Trace'), [
       [t('time'), (each) => moment(each.at, { fine: true }), { class: 'line' }],
-      ['', (each) => [(STEPS[each.what] ?? (() => each.what))(), ' ', h('b', {}, each.group), each.ok ? '' : h('span.bad', {}, ` ${t('failed')}`)]],
+      [t('step'), (each) => [(STEPS[each.what] ?? (() => each.what))(), ' ', h('b', {}, each.group), each.ok ? '' : h('span.bad', {}, ` ${t('failed')}`)]],
       [t('attempt'), (each) => (each.attempt ? number(each.attempt) : ''), { right: true, wide: 1 }],
       [t('took'), (each) => (each.what === 'SubBefore' ? '' : span(each.cost)), { right: true }],
     ], data.steps)) : null,
@@ -120,16 +120,21 @@ function one(data) {
   ];
 }
 
-// JSON is easier to read with line breaks; everything else stays as it is.
+// JSON is easier to read with line breaks. Only white space changes: parsing and printing would round long numbers.
 function pretty({ body, binary, cut }) {
-  if (!binary && !cut && /^\s*[[{]/.test(body)) {
-    try {
-      return JSON.stringify(JSON.parse(body), null, 2);
-    } catch {
-      return body;
-    }
+  if (binary || cut || !/^\s*[[{]/.test(body)) return body;
+  try {
+    JSON.parse(body);
+  } catch {
+    return body;
   }
-  return body;
+  let depth = 0;
+  const line = (step) => `\n${'  '.repeat(Math.min(20, (depth += step)))}`;
+  return body.replace(/"(?:[^"\\]|\\.)*"|\{\}|\[\]|[{}[\],:]|\s+/g, (token) => {
+    if (token === '{' || token === '[') return token + line(1);
+    if (token === '}' || token === ']') return line(-1) + token;
+    return token === ',' ? token + line(0) : token === ':' ? ': ' : token.trim();
+  });
 }
 
 const single = (all) => all.id || (all.topic && all.queue && all.offset !== undefined && all.offset !== '');

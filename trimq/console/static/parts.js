@@ -1,7 +1,7 @@
 // What several pages are made of.
 
 import { h } from './dom.js';
-import { act } from './live.js';
+import { act, line } from './live.js';
 import { fullTime, number, rate, span, t, time } from './words.js';
 
 // Addresses hold a page's whole state: #/page/name?argument=value
@@ -27,7 +27,7 @@ export function ago(ms) {
 // Columns: [heading, cell(row), {right, wide: 1 or 2 (only on wider screens), class}].
 export function table(label, columns, rows, { key, row = () => ({}) } = {}) {
   const dress = ([, , options = {}]) => ({ class: [options.right && 'right', options.wide && `wide${options.wide}`, options.class].filter(Boolean).join(' ') || null });
-  return h('div.scroll', { tabindex: null },
+  return h('div.scroll', {},
     h('table', { 'aria-label': label },
       h('thead', {}, h('tr', {}, columns.map((each) => (each[0] ? h('th', { ...dress(each), scope: 'col' }, each[0]) : h('td', dress(each)))))),
       h('tbody', {}, rows.map((each) => h('tr', { key: key?.(each), ...row(each) }, columns.map((column) => h('td', dress(column), column[1](each))))))));
@@ -40,6 +40,37 @@ export const note = (level, ...kids) => h(`p.note.${level}`, {}, ...kids);
 export const silent = (all) => Object.entries(all ?? {}).map(([name, reason]) => note('warn', t('{name} is missing here: {reason}', { name, reason })));
 
 export const button = (text, onclick, more = {}) => h('button', { type: 'button', onclick, ...more }, text);
+
+// What cannot be done here: greyed, with the reason beside it.
+export const unable = (text, reason) => h('span.unable', {}, reason ? h('small', {}, reason) : null, button(text, null, { disabled: true }));
+
+// A figure with a bar that compares it with the largest of its column.
+export const measure = (value, most, text = number(value), level = '') => h('span.measure', {}, h('span', {}, text), h('i', { class: level, style: { '--share': `${value ? Math.max(3, (100 * value) / most) : 0}%` } }));
+export const largest = (rows, of) => Math.max(0, ...rows.map(of));
+
+// Browsers have a clipboard for pages of this machine and with TLS; elsewhere the text is selected.
+export function copyable(text) {
+  const copy = (event) => {
+    getSelection().selectAllChildren(event.currentTarget.previousSibling);
+    navigator.clipboard?.writeText(text).then(() => say(t('Copied')), () => {});
+  };
+  return h('div.copyable', {}, h('code', {}, text), button(t('Copy'), copy));
+}
+
+// A terminal's line for this cluster: names that a shell would take apart stand in quotes.
+export function shell(...words) {
+  const quoted = (text) => (/^[\w.:@%+=,/-]+$/.test(text) ? text : `'${text.replace(/'/g, "'\\''")}'`);
+  const { namesrv } = line.hello;
+  return copyable(['trimq', ...words, ...(namesrv === '127.0.0.1:9876' ? [] : ['-n', namesrv])].map((each) => quoted(String(each))).join(' '));
+}
+
+export const consumeLine = (topic) => shell('consume', topic, '--group', 'demo', '--from', 'first');
+
+export function download(name, text) {
+  const file = URL.createObjectURL(new Blob([text], { type: 'application/json' }));
+  Object.assign(document.createElement('a'), { href: file, download: name }).click();
+  URL.revokeObjectURL(file);
+}
 
 export const section = (title, aside, ...kids) => h('section', {}, h('header', {}, h('h2', {}, title), aside), ...kids);
 
@@ -57,22 +88,36 @@ export function filter(label, at, ...more) {
     more.map((each) => h('label.check', {}, h('input', { type: 'checkbox', name: each.name, value: 'yes', checked: Boolean(at.all[each.name]), onchange: change }), each.label)));
 }
 
-// Two lines over time; `points` are [milliseconds ago, in, out], the oldest first.
-export function traffic(points, { width = 320, height = 64 } = {}) {
-  const most = Math.max(1, ...points.flatMap(([, a, b]) => [a, b]));
-  const oldest = Math.max(60_000, points[0]?.[0] ?? 0);
-  const path = (at) => points.map((each, i) => `${i ? 'L' : 'M'}${(width * (1 - each[0] / oldest)).toFixed(1)} ${(height - 2 - ((height - 6) * each[at]) / most).toFixed(1)}`).join('');
-  const [, come = 0, went = 0] = points.at(-1) ?? [];
-  const title = t('Messages a second: {in} in, {out} out; {most} at most within {span}', { in: rate(come), out: rate(went), most: rate(most), span: span(oldest) });
+// Two lines over time; `points` are [milliseconds ago, in, out], the oldest first. The pointer reads values off them.
+let pointed = null;
+export function traffic(points) {
+  const most = Math.max(2, ...points.flatMap(([, a, b]) => [a, b]));
+  const top = [1, 2, 3, 4, 6, 8, 10].map((each) => each * 10 ** Math.floor(Math.log10(most))).find((each) => each >= most);
+  const oldest = 60_000 * Math.max(1, Math.ceil(points[0][0] / 60_000));
+  const x = ([age]) => (100 * (1 - age / oldest)).toFixed(2);
+  const path = (at) => points.map((each, i) => `${i ? 'L' : 'M'}${x(each)} ${(100 - (100 * each[at]) / top).toFixed(2)}`).join('');
+  const near = pointed === null ? null : points.reduce((a, b) => (Math.abs(x(b) - pointed) < Math.abs(x(a) - pointed) ? b : a));
+  const [age, came, went] = near ?? points.at(-1);
+  const point = (event) => {
+    const { left, width } = event.currentTarget.getBoundingClientRect();
+    pointed = event.type === 'pointerleave' ? null : (100 * (event.clientX - left)) / width;
+    dialogs.redraw();
+  };
   return h('figure.traffic', {},
-    h('svg', { viewBox: `0 0 ${width} ${height}`, role: 'img', 'aria-label': title, preserveAspectRatio: 'none' },
-      h('title', {}, title),
-      h('path', { class: 'out', d: path(2) }),
-      h('path', { class: 'in', d: path(1) })),
-    h('figcaption', {}, h('span', {}, t('{span} ago', { span: span(oldest) })), h('span', {}, t('most: {rate}/s', { rate: rate(most) })), h('span', {}, t('now'))));
+    h('figcaption', {},
+      h('span.in', {}, h('b', {}, rate(came)), ` ${t('in/s')}`),
+      h('span.out', {}, h('b', {}, rate(went)), ` ${t('out/s')}`),
+      h('small', {}, near ? time(Date.now() - age) : t('messages a second'))),
+    h('svg', { viewBox: '0 0 100 100', role: 'img', preserveAspectRatio: 'none', onpointermove: point, onpointerleave: point, 'aria-label': t('Messages a second: {in} in, {out} out; {most} at most within {span}', { in: rate(came), out: rate(went), most: rate(most), span: span(oldest) }) },
+      h('path.grid', { d: `M0 0H100M0 50H100M0 100H100${near ? `M${x(near)} 0V100` : ''}` }),
+      h('path.area', { d: `${path(1)}V100H${x(points[0])}` }),
+      h('path.out', { d: path(2) }),
+      h('path.in', { d: path(1) })),
+    h('div.axis', {}, [top, top / 2, 0].map((each) => h('small', {}, rate(each)))),
+    h('div.scale', {}, h('span', {}, t('{span} ago', { span: span(oldest) })), h('span', {}, t('now'))));
 }
 
-// Dialogs: `open({title, body(state), button, run(state)})` resolves when it is closed.
+// Dialogs: `ask({title, body(now), button, run(form, now)})` shows one until `run` has succeeded.
 export const dialogs = { now: null, redraw: () => {} };
 
 export function ask(what) {
@@ -116,9 +161,10 @@ export function dialog() {
 
 export const field = (label, input, hint) => h('label.field', {}, h('span', {}, label), input, hint ? h('small', {}, hint) : null);
 export const input = (name, props = {}) => h('input', { name, autocomplete: 'off', spellcheck: 'false', ...props });
+export const check = (name, label) => h('label.check', {}, h('input', { type: 'checkbox', name, value: 'yes' }), label);
 
 // What destroys something wants its name typed.
-export const typed = (name) => field(t('Type {name} to confirm', { name }), input('typed', { pattern: name.replace(/[^\w%-]/g, '\\$&'), required: true }));
+export const typed = (name) => field(t('Type {name} to confirm', { name }), input('typed', { pattern: name.replace(/[.*+?^${}()|[\]\\]/g, '\\$&'), required: true }));
 
 // A short word of what was done, at the edge of the page.
 export const toast = { text: '', link: null, until: 0 };

@@ -11,7 +11,7 @@ export default {
   every: 10000,
   title: (at) => at.all.q ?? t('Search'),
   feed: (at) => ['search', at.all],
-  command: (at) => (/^[0-9A-F]{32,40}$/i.test(at.all.q) ? ['queryMsgById', '-i', at.all.q] : null),
+  command: (at) => (/^[0-9A-F]{32,40}$/i.test(at.all.q) ? ['queryMsgById', '-i', at.all.q] : ['topicList']),
   view: ({ topics, groups, message }, at) => [
     h('h1', {}, at.all.q),
     message ? section(t('Message'), null, rows(t('Message'), [message])) : null,

@@ -2,17 +2,16 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { ask, button, field, filter, input, note, nothing, say, silent, table } from './parts.js';
+import { address, ask, button, download, field, filter, input, note, nothing, run, say, silent, table } from './parts.js';
 import { count, number, t } from './words.js';
 
-function change(key = '', value = '') {
+function change(key, value, foreign) {
   ask({
-    title: key ? t('Change {name}', { name: key }) : t('Change a key'),
+    title: t('Change {name}', { name: key }),
     button: t('Change'),
     body: () => [
-      h('p', {}, t('For all replicas of all groups, at once and after restarts. Keys that need a restart are refused.')),
-      key ? null : field(t('Key'), input('key', { required: true })),
-      field(t('Value'), input('value', { value }), t('Empty: what each broker’s file says counts again.')),
+      h('p', {}, foreign ? t('For the master of each group. Some keys count only after its restart.') : t('For all replicas of all groups, at once and after restarts. Keys that need a restart are refused.')),
+      field(t('Value'), input('value', { value }), foreign ? null : t('Empty: what each broker’s file says counts again.')),
     ],
     run: async (form) => {
       const done = await act('set_config', { key, ...form });
@@ -22,13 +21,11 @@ function change(key = '', value = '') {
 }
 
 // Topics and groups as a file: to keep, to compare, to make them in another cluster.
-async function save() {
-  const text = JSON.stringify(await act('definitions'), null, 2);
-  const file = URL.createObjectURL(new Blob([`${text}\n`], { type: 'application/json' }));
-  const node = Object.assign(document.createElement('a'), { href: file, download: 'trimq-definitions.json' });
-  node.click();
-  URL.revokeObjectURL(file);
-}
+const save = () =>
+  run('definitions', {}, (all) => {
+    download('trimq-definitions.json', `${JSON.stringify(all, null, 2)}\n`);
+    return t('{topics} and {groups} saved.', { topics: count(all.topics.length, 'topic'), groups: count(all.groups.length, 'group') });
+  });
 
 function load() {
   ask({
@@ -61,22 +58,23 @@ function load() {
 export default {
   every: 30000,
   title: () => t('Settings'),
-  feed: () => ['settings', {}],
-  command: () => ['getBrokerConfig'],
-  view(data, at) {
+  feed: (at) => ['settings', { figures: at.name }],
+  command: (at) => [at.name ? 'brokerStatus' : 'getBrokerConfig'],
+  view(data, at, { foreign }) {
     const word = (at.all.q ?? '').toLowerCase();
     const rows = data.keys
       .map(([key, values]) => ({ key, values, same: values.every((each) => each === values[0]) }))
       .filter((each) => (each.key.toLowerCase().includes(word) || each.values.some((value) => value?.toLowerCase().includes(word))) && !(at.all.differ && each.same));
     return [
       h('div.bar', {}, h('h1', {}, t('Settings')), button(t('Save topics and groups'), save), button(t('Load them …'), load)),
+      h('div.tabs', {}, [['', t('Configuration')], ['figures', t('Brokers’ figures')]].map(([name, text]) => h('a', { href: address('settings', name), 'aria-current': name === at.name ? 'page' : null }, text))),
       filter(t('Part of a key or value'), at, { name: 'differ', label: t('only where replicas differ') }),
       silent(data.silent),
       rows.length
         ? table(t('Settings'), [
-            [t('key'), (each) => each.key, { class: 'name' }],
+            [t('key'), (each) => each.key, { class: 'name wrap' }],
             [t('value'), (each) => (each.same ? each.values[0] || h('span.soft', {}, t('empty')) : h('details', {}, h('summary', {}, t('{n} values', { n: number(new Set(each.values).size) })), h('dl.values', {}, data.replicas.map((name, i) => h('div', {}, h('dt', {}, name), h('dd', {}, each.values[i] ?? '–')))))), { class: 'wrap' }],
-            ['', (each) => button(t('Change'), () => change(each.key, each.same ? each.values[0] : ''), { 'aria-label': t('Change {name}', { name: each.key }) }), { right: true }],
+            ['', (each) => !at.name && button(t('Change'), () => change(each.key, each.same ? each.values[0] : '', foreign), { 'aria-label': t('Change {name}', { name: each.key }) }), { right: true }],
           ], rows, { key: (each) => each.key })
         : nothing(t('No key or value has this in it.')),
     ];

@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ago, ask, button, facts, field, filter, go, groupLink, input, link, nothing, say, section, sendDialog, silent, table, topicLink, typed } from './parts.js';
+import { address, ago, ask, button, consumeLine, facts, field, filter, go, groupLink, input, largest, link, measure, nothing, say, section, sendDialog, silent, table, topicLink, typed } from './parts.js';
 import { count, number, rate, t } from './words.js';
 
 const TYPES = ['', 'NORMAL', 'FIFO', 'DELAY', 'TRANSACTION'];
@@ -55,7 +55,7 @@ function list(data, at) {
       ? table(t('Topics'), [
           [t('topic'), (each) => [topicLink(each.name), each.perm === 6 ? null : h('small.warn', {}, ' ', rights(each.perm))], { class: 'name' }],
           [t('messages'), (each) => number(each.messages), { right: true }],
-          [t('in/s'), (each) => rate(each.rate), { right: true }],
+          [t('in/s'), (each) => measure(each.rate, largest(rows, (row) => row.rate), rate(each.rate)), { right: true }],
           [t('last message'), (each) => ago(each.last), { right: true, class: 'line' }],
           [t('read by'), (each) => (each.readers.length ? each.readers.slice(0, 3).map((name, i) => [i ? ', ' : null, groupLink(name)]).concat(each.readers.length > 3 ? ` +${number(each.readers.length - 3)}` : null) : h('span.soft', {}, t('nobody'))), { wide: 1 }],
           [t('queues'), (each) => number(each.queues), { right: true, wide: 1 }],
@@ -70,6 +70,7 @@ function list(data, at) {
 function one(data) {
   const { name, queues, readers } = data;
   const messages = queues.reduce((sum, each) => sum + each.end - each.first, 0);
+  const fullest = largest(queues, (each) => each.end - each.first);
   const was = Object.values(data.settings)[0];
   return [
     h('div.bar', {},
@@ -95,11 +96,11 @@ function one(data) {
             [t('members'), (each) => (each.members ? number(each.members) : h('span', { class: each.behind ? 'bad' : 'soft' }, t('none'))), { right: true }],
             [t('done/s'), (each) => rate(each.rate), { right: true, wide: 1 }],
           ], readers, { key: (each) => each.group })
-        : nothing(t('No consumer group has read this topic.'), h('code', {}, `trimq consume ${name} --group NAME`))),
+        : nothing(t('No consumer group has read this topic.'), consumeLine(name))),
     section(t('Queues'), null,
       table(t('Queues'), [
         [t('queue'), (each) => link(address('messages', '', { topic: name, queue: `${each.group}:${each.id}` }), `${each.group}:${each.id}`), { class: 'name' }],
-        [t('messages'), (each) => number(each.end - each.first), { right: true }],
+        [t('messages'), (each) => measure(each.end - each.first, fullest), { right: true }],
         [t('first'), (each) => number(each.first), { right: true, wide: 1 }],
         [t('next'), (each) => number(each.end), { right: true, wide: 1 }],
         [t('last message'), (each) => ago(each.last), { right: true, class: 'line' }],

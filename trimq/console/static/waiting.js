@@ -1,7 +1,7 @@
 // What is due when, and which transactions are undecided, for how long?
 
 import { h } from './dom.js';
-import { address, ago, button, link, moment, note, nothing, run, section, sendDialog, table, topicLink } from './parts.js';
+import { address, ago, button, link, moment, nothing, run, section, sendDialog, table, topicLink, unable } from './parts.js';
 import { number, size, span, t } from './words.js';
 
 function due(each) {
@@ -17,7 +17,7 @@ function transactions(told) {
     table(t('Undecided transactions'), [
       [t('since'), (each) => ago(each.begunMs), { class: 'line name' }],
       [t('topic'), (each) => topicLink(each.topic), { class: 'name' }],
-      [t('producers to decide it'), (each) => each.producerGroup],
+      [t('producers to decide it'), (each) => each.producerGroup, { wide: 1 }],
       [t('asked'), (each) => (each.checks ? t('{n} times, last {span} ago', { n: number(each.checks), span: span(Date.now() - each.checkedMs) }) : t('not yet')), { wide: 1 }],
       [t('id'), (each) => h('span.mono', {}, each.msgId), { wide: 2, class: 'soft' }],
       ['', (each) => link(address('messages', '', { topic: 'RMQ_SYS_TRANS_HALF_TOPIC', queue: `${each.group}:0`, offset: each.offset }), t('Look at it')), { right: true }],
@@ -30,9 +30,9 @@ export default {
   title: () => t('Waiting'),
   feed: (at) => ['waiting', { topic: at.all.topic }],
   command: (at) => ['timer', 'list', ...(at.all.topic ? ['-t', at.all.topic] : [])],
-  view: (data, at) => [
+  view: (data, at, { foreign }) => [
     h('div.bar', {}, h('h1', {}, t('Waiting for their time')), button(t('Send one'), () => sendDialog(at.all.topic ?? ''), { class: 'main' })),
-    data.unable ? note('warn', t('These brokers do not tell what waits: {reason}', { reason: data.unable })) : null,
+    data.unable ? nothing(t('These brokers do not tell what waits: {reason}', { reason: foreign ? t('RocketMQ has no request for it.') : data.unable }), unable(t('Call back'))) : null,
     data.rows.length
       ? table(t('Waiting for their time'), [
           [t('due'), due, { class: 'line name' }],

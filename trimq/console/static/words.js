@@ -5,7 +5,7 @@ const saved = localStorage.getItem('trimq.language');
 export const language = LANGUAGES[saved] ? saved : navigator.language.startsWith('zh') ? 'zh' : 'en';
 export const other = language === 'en' ? 'zh' : 'en';
 export const otherName = LANGUAGES[other];
-const chinese = language === 'zh' ? await (await fetch('zh.json')).json() : {};
+const [chinese, findings] = await Promise.all(['zh.json', 'findings.zh.json'].map(async (name) => (language === 'zh' ? (await fetch(name)).json() : {})));
 document.documentElement.lang = language === 'zh' ? 'zh-CN' : 'en';
 
 export function speak(which) {
@@ -13,8 +13,17 @@ export function speak(which) {
   location.reload();
 }
 
-export function t(text, values = {}) {
-  return (chinese[text] ?? text).replace(/\{(\w+)\}/g, (all, name) => values[name] ?? all);
+const fill = (text, values) => text.replace(/\{(\w+)\}/g, (all, name) => values[name] ?? all);
+export const t = (text, values = {}) => fill(chinese[text] ?? text, values);
+
+// The doctor's sentences come with their names filled in. The longest pattern that fits translates one; others stay English.
+const patterns = Object.entries(findings)
+  .sort(([a], [b]) => b.length - a.length)
+  .map(([english, text]) => [new RegExp(`^${english.replace(/[.*+?^$()|[\]\\]/g, '\\$&').replace(/\{(\w+)\}/g, '(?<$1>.*?)')}$`), text]);
+
+export function finding(sentence) {
+  const [pattern, text] = patterns.find(([each]) => each.test(sentence)) ?? [];
+  return pattern ? fill(text, pattern.exec(sentence).groups ?? {}) : sentence;
 }
 
 const locale = language === 'zh' ? 'zh-CN' : 'en-GB';
