@@ -286,7 +286,7 @@ def test_the_successor_of_a_killed_leader_is_shown_with_the_pause(at_shop, clust
     leader = "document.querySelector('.group:first-child .role.leads')?.parentNode.textContent"
     for left in reversed(range(10)):
         status.wait_ready_blocking(cluster, within_s=120)
-        user.sees("All is well")
+        user.sees("The brokers are well")
         old = user.run(f"return await until(() => {leader})").split()[0]
         user.run(
             f"window.shown = until(() => {leader}?.endsWith('leads') && !{leader}.startsWith(args[0]))"

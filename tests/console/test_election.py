@@ -72,3 +72,10 @@ def test_a_lane_does_not_grow_for_ever():
         else:
             lane.told(float(second), "n0", status((100, "follower", second, "n1"), pid=second + 1))
     assert len(lane.changes) < 1000
+
+
+def test_a_slow_answer_does_not_lengthen_a_pause():
+    lane = Lane()
+    for arrived in (100.0, 100.3):
+        lane.told(arrived, "n1", status(*ELECTED))
+        assert [round(each.end - each.start, 3) for each in lane.pauses()] == [0.05]

@@ -216,7 +216,8 @@ async def test_dead_letters_are_sent_again(broker):
             data = await page.watch("dead", lambda data: data and data["total"], group="desk")
             (letter,) = data["letters"]["rows"]
             assert (letter["of"], letter["preview"]) == ("bills", "spoilt")
-            assert [each["group"] for each in (await page.watch("dead", lambda d: d["rows"]))["rows"]] == ["desk"]
+            (row,) = (await page.watch("dead", lambda data: data and data["rows"]))["rows"]
+            assert (row["group"], row["letters"], row["day"]) == ("desk", 1, 1)
             (line,) = (await page.do("export_letters", group="desk"))["done"]["lines"]
             assert json.loads(line)["body"] == "spoilt"
             place = f"{letter['queue']}@{letter['offset']}"

@@ -184,7 +184,9 @@ class Actions:
             if await settings_at(self._desk, name, broker):
                 raise BadRequest(f"there is a group {name} already", advice="choose another name, or reset that group")
         await self.create_group(arguments)
-        await self._desk.admin.clone(source, name)
+        for topic in {each.queue.topic for each in (await self._desk.admin.lag(source)).queues}:
+            if not is_derived(topic):  # one by one: without a topic Apache's brokers say yes and do nothing
+                await self._desk.admin.clone(source, name, topic)
 
     async def stack(self, arguments: Arguments) -> object:
         """What the threads or tasks of a member are doing."""

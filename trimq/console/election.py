@@ -15,6 +15,8 @@ from trimq.wire.body.group import ReplicaStatus
 __all__ = ["Change", "Lane", "Pause", "Span", "spans"]
 
 KEPT_S = 600.0
+LATE_S = 2.0
+"""An answer that was slow tells the same changes as if they had been up to so much later."""
 GONE = "gone"
 
 
@@ -89,7 +91,10 @@ class Lane:
             new = [*new, replace(new[-1], at=now)] if self.changes[-1].at > new[-1].at else new
             self.changes = [*self.changes, *(each for each in new if each.at > self.changes[-1].at)]
         else:
-            self.changes = [each for each in self.changes if each.at < new[0].at - 0.02] + new
+            first = new[0]
+            known = self.changes if status.roles and status.pid == self.pid else []
+            same = [each.at for each in known if each.at > first.at - LATE_S and replace(each, at=first.at) == first]
+            self.changes = [each for each in self.changes if each.at < min([first.at - 0.02, *same])] + new
         self.node, self.pid, self.heard = node, status.pid, now
         self._forget(now)
 

@@ -27,6 +27,7 @@ from trimq.console.desk import Desk
 from trimq.console.feeds import Arguments
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.message.names import DLQ_PREFIX, dlq_topic, is_derived, is_system_group, is_system_topic
+from trimq.remoting.system import SystemClock
 from trimq.wire.body.route import KVTable
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.body.stats import (
@@ -513,6 +514,7 @@ class Pages:
                 found = {"rows": [], "looked": 0}
             return {"group": group, "letters": found, "total": await self._dead(group)}
         tables = await self._desk.everywhere(RequestCode.GET_ALL_TOPIC_CONFIG)
+        yesterday = datetime.fromtimestamp(SystemClock().wall_ms() / 1000 - 86_400, UTC)
         topics: dict[str, list[str]] = {}
         for broker, answer in tables.answers.items():
             for name in TopicConfigTable.from_json(answer.body).topicConfigTable:
@@ -521,7 +523,11 @@ class Pages:
 
         async def one(name: str) -> dict[str, object]:
             queues = await self._offsets(name, topics[name])
-            _, day = await self._counted("TOPIC_PUT_NUMS", name, topics[name])
+            day = 0
+            for each in queues:
+                if each["last"] > yesterday.timestamp() * 1000:
+                    queue = Queue(name, each["group"], each["id"])
+                    day += each["end"] - await self._desk.reader.offset_at(queue, yesterday)
             return {
                 "group": name.removeprefix(DLQ_PREFIX),
                 "letters": sum(each["end"] - each["first"] for each in queues),
@@ -581,8 +587,10 @@ class Pages:
             with suppress(TrimqError):
                 message = _row(await self._found({"id": word}))
         return {
-            "topics": _wanted((name for name in names if not is_derived(name)), arguments)[:ROWS_MAX],
-            "groups": _wanted(members, arguments)[:ROWS_MAX],
+            "topics": sorted(_wanted((it for it in names if not is_derived(it)), arguments), key=is_internal)[
+                :ROWS_MAX
+            ],
+            "groups": _wanted((it for it in members if not it.startswith(OWN_GROUPS)), arguments)[:ROWS_MAX],
             "message": message,
         }
 
@@ -598,7 +606,8 @@ class Pages:
                 for each in members:
                     row = {"group": group, "id": each.clientId, "address": each.remoteIP, "language": each.language}
                     found[group, each.clientId] = row
-        return [row for _, row in sorted(found.items())][:ROWS_MAX]
+        own = self._desk.client.instance.client_id
+        return [row for _, row in sorted(found.items()) if row["id"] != own][:ROWS_MAX]
 
 
 def needed(arguments: Arguments, name: str) -> str:

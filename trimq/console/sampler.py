@@ -22,6 +22,7 @@ from trimq.errors import BrokerError, TrimqError
 from trimq.wire.body.group import GroupStatus, ReplicaStatus
 from trimq.wire.body.route import KVTable
 from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
 
 __all__ = ["Sampler"]
 
@@ -188,9 +189,13 @@ class Sampler:
 
     async def _read_figures(self, replica: Replica) -> None:
         try:
-            answer = await self._desk.ask(replica.address, RequestCode.GET_BROKER_RUNTIME_INFO)
+            with trio.fail_after(FIGURES_S):  # Apache's brokers take seconds for it
+                request = Command(code=RequestCode.GET_BROKER_RUNTIME_INFO)
+                answer = await self._desk.admin.invoke(replica.address, request)
+            if answer.code != ResponseCode.SUCCESS:
+                return
             figures = KVTable.from_json(answer.body).table
-        except TrimqError:
+        except (TrimqError, trio.TooSlowError):
             return
         replica.figures = figures
         if not replica.ours:

@@ -36,10 +36,10 @@ export function verdict(data) {
   const ours = data.groups.filter((each) => each.ours);
   if (!ours.length) return [['good', t('All brokers answer'), t('They are not trimq’s: of replicas and elections they tell nothing.')]];
   const least = Math.min(...ours.map((group) => group.replicas.filter((each) => !each.learner).length));
-  if (least < 3) return [['good', t('All is well'), least === 1 ? t('There is one copy of each message: fine for trying things out.') : t('Each message has two copies.')]];
-  if (ours.some((each) => each.strategy !== 'raft')) return [['good', t('All is well'), t('When a master fails, somebody has to promote a slave.')]];
+  if (least < 3) return [['good', t('The brokers are well'), least === 1 ? t('There is one copy of each message: fine for trying things out.') : t('Each message has two copies.')]];
+  if (ours.some((each) => each.strategy !== 'raft')) return [['good', t('The brokers are well'), t('When a master fails, somebody has to promote a slave.')]];
   const spare = Math.ceil(least / 2) - 1;
-  return [['good', t('All is well'), spare === 1 ? t('Any replica of a group may fail, and nothing stops.') : t('Any {n} replicas of a group may fail, and nothing stops.', { n: number(spare) })]];
+  return [['good', t('The brokers are well'), spare === 1 ? t('Any replica of a group may fail, and nothing stops.') : t('Any {n} replicas of a group may fail, and nothing stops.', { n: number(spare) })]];
 }
 
 const KINDS = {
@@ -94,7 +94,7 @@ function group(each) {
 function election(group, pause) {
   const { from, to } = pause;
   const width = to - from;
-  return h('details.election', { open: pause.ago < 60_000 && pause.term > 1, key: `${group.name} ${pause.term}` },
+  return h('details.election', { open: pause.ago < 60_000, key: `${group.name} ${pause.term}` },
     h('summary', {}, h('b', {}, t('{node} took over', { node: pause.leader })), ' ', t('{span} ago', { span: span(pause.ago) }), ': ', t('nobody acknowledged for'), ' ', h('b.figure', {}, span(pause.ms))),
     h('div.replicas.close', {},
       pause.lanes.map((each) => h('div.replica', { key: each.node }, h('span.who', {}, each.node), lane(each.lane, width, (a, b) => [a - from, b - from]))),

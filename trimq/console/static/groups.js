@@ -5,8 +5,12 @@ import { act } from './live.js';
 import { address, ago, ask, button, consumeLine, facts, field, filter, go, groupLink, input, link, local, measure, note, nothing, run, say, section, silent, table, topicLink, typed, unlocal } from './parts.js';
 import { count, finding, number, rate, span, t } from './words.js';
 
+// Members report their progress every few seconds: what lies in between is no backlog.
+const keepsUp = (each) => each.members && Date.now() - each.since < 10_000;
+
 function trend(each) {
   if (!each.behind) return h('span.soft', {}, '–');
+  if (keepsUp(each)) return h('span.good', {}, t('keeps up'));
   if (each.trend === null) return h('span.soft', {}, '…');
   if (Math.abs(each.trend) < 0.05) return each.members ? t('steady') : h('span.bad', {}, t('stands still'));
   return each.trend > 0 ? h('span.bad', {}, `▲ ${rate(each.trend)}/s`) : h('span.good', {}, `▼ ${rate(-each.trend)}/s`);
@@ -15,6 +19,7 @@ function trend(each) {
 // How late a group is, in words.
 function sentence(each) {
   if (!each.behind) return h('span.good', {}, t('Has read everything'));
+  if (keepsUp(each)) return h('span.good', {}, t('Keeps up with what comes'));
   const behind = count(each.behind, 'message');
   const end = each.trend < -0.05 ? ` · ${t('At this pace it is through in {span}.', { span: span((1000 * each.behind) / -each.trend) })}` : '';
   return [t('{messages} behind', { messages: behind }), each.since ? ` · ${t('{span} late', { span: span(Date.now() - each.since) })}` : '', each.trend > 0.05 ? [' ', h('b.bad', {}, t('and growing'))] : '', end];
@@ -140,7 +145,7 @@ function list(data, at) {
     data.rows.length
       ? table(t('Consumer groups'), [
           [t('group'), (each) => [groupLink(each.name), each.enabled ? null : h('small.warn', {}, ' ', t('paused')), each.warnings.length ? h('small.bad', { title: each.warnings.join('; ') }, ' ', t('gets only a part')) : null], { class: 'name' }],
-          [t('behind'), (each) => measure(each.behind, data.rows[0].behind, number(each.behind), 'warn'), { right: true }],
+          [t('behind'), (each) => measure(each.behind, Math.max(100, data.rows[0].behind), number(each.behind), 'warn'), { right: true }],
           [t('trend'), trend, { right: true, wide: 1, class: 'line' }],
           [t('late'), (each) => (each.behind && each.since ? span(Date.now() - each.since) : h('span.soft', {}, '–')), { right: true, class: 'line' }],
           [t('members'), (each) => (each.members ? number(each.members) : h('span', { class: each.behind ? 'bad' : 'soft' }, t('none'))), { right: true }],
@@ -170,7 +175,7 @@ function one(data) {
       topics.length ? button(t('Clone …'), () => clone(name, settings.retries)) : null,
       button(t('Change'), () => change(name, settings.retries)),
       button(t('Delete'), () => remove(name, members.length))),
-    h('p.lead', {}, sentence({ ...data, members: members.length })),
+    queues.length > 0 && h('p.lead', {}, sentence({ ...data, members: members.length })),
     settings.enabled ? null : note('warn', t('It is paused: brokers give it nothing.')),
     data.behind && !members.length ? note('bad', t('Nobody of this group is connected.')) : null,
     data.warnings.map((each) => note('bad', finding(each))),
@@ -199,7 +204,7 @@ function one(data) {
         ? table(t('Queues'), [
             [t('topic'), (each) => (each.topic.startsWith('%') ? h('span.soft', {}, t('retries')) : topicLink(each.topic)), { class: 'name' }],
             [t('queue'), (each) => `${each.group}:${each.id}`, { class: 'line' }],
-            [t('behind'), (each) => measure(each.behind, worst[0].behind, number(each.behind), 'warn'), { right: true }],
+            [t('behind'), (each) => measure(each.behind, Math.max(100, worst[0].behind), number(each.behind), 'warn'), { right: true }],
             [t('next'), (each) => (each.behind ? link(address('messages', '', { topic: each.topic, queue: `${each.group}:${each.id}`, offset: each.at }), number(each.at)) : number(each.at)), { right: true }],
             [t('last one stored'), (each) => ago(each.last), { right: true, wide: 1, class: 'line' }],
             [t('held by'), (each) => each.member || h('span.soft', {}, '–'), { wide: 2, class: 'soft' }],

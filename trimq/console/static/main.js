@@ -57,6 +57,7 @@ function turn() {
   leaves = [
     watch(...feed, ({ data, error = '' }) => {
       shown = error && !shown.old ? { ...shown, error } : { data, error, heard: Date.now(), feed: feed[0] };
+      if (feed[0] === 'cluster') pulse = data;
       paint();
     }),
     ...(page().beside ?? []).map((name) =>
@@ -125,7 +126,7 @@ function content() {
     return [h('h1', {}, t('The console does not answer')), h('p', {}, t('It has ended, or it does not serve pages of {origin}: then start it with --origin {origin}. This page tries again every second.', { origin: location.origin }))];
   const all = (fits) => pulse?.groups.length > 0 && pulse.groups.every(fits);
   return [
-    shown.error && !shown.data ? h('h1', {}, page().title(at)) : null,
+    shown.error && !shown.data ? [h('h1', {}, page().title(at)), page().form?.(at)] : null,
     shown.error ? note('bad', shown.error) : null,
     age(),
     shown.data ? page().view(shown.data, at, { ...beside, foreign: all((each) => !each.ours), blind: all((each) => !each.ours || each.hidden) }) : shown.error ? null : h('p.soft.patience', {}, t('Reading …')),

@@ -112,9 +112,9 @@ function one(data) {
         : nothing(t('No consumer group reads this topic.'), data.topic.startsWith('%') ? null : consumeLine(data.topic))),
     data.steps.length ? section(t('Trace'), null, table(t('Trace'), [
       [t('time'), (each) => moment(each.at, { fine: true }), { class: 'line' }],
-      [t('step'), (each) => [(STEPS[each.what] ?? (() => each.what))(), ' ', h('b', {}, each.group), each.ok ? '' : h('span.bad', {}, ` ${t('failed')}`)]],
+      [t('step'), (each) => [(STEPS[each.what] ?? (() => each.what))(), ' ', h('b', {}, each.group), each.ok ? '' : h('span.bad', {}, ` ${t('failed')}`)], { class: 'wrap' }],
       [t('attempt'), (each) => (each.attempt ? number(each.attempt) : ''), { right: true, wide: 1 }],
-      [t('took'), (each) => (each.what === 'SubBefore' ? '' : span(each.cost)), { right: true }],
+      [t('took'), (each) => (each.what === 'SubBefore' ? '' : span(each.cost)), { right: true, class: 'line' }],
     ], data.steps)) : null,
     section(t('Properties'), null, table(t('Properties'), [[t('name'), (each) => each[0], { class: 'name' }], [t('value'), (each) => each[1], { class: 'wrap' }]], [['id', data.id], [t('offset id'), data.offset_id], ...Object.entries(data.properties)])),
   ];
@@ -142,6 +142,7 @@ const single = (all) => all.id || (all.topic && all.queue && all.offset !== unde
 export default {
   title: (at) => at.all?.topic || t('Messages'),
   feed: (at) => (single(at.all) ? ['message', at.all] : at.all.topic ? ['messages', at.all] : ['topics', {}]),
+  form: find,
   command(at) {
     const { topic, queue = '', offset, key, id } = at.all;
     if (id) return ['queryMsgById', '-i', id];

@@ -13,7 +13,7 @@ export default {
   feed: (at) => ['search', at.all],
   command: (at) => (/^[0-9A-F]{32,40}$/i.test(at.all.q) ? ['queryMsgById', '-i', at.all.q] : ['topicList']),
   view: ({ topics, groups, message }, at) => [
-    h('h1', {}, at.all.q),
+    h('div.bar', {}, h('h1', {}, t('Search for “{word}”', { word: at.all.q }))),
     message ? section(t('Message'), null, rows(t('Message'), [message])) : null,
     names(t('Topics'), topics, topicLink),
     names(t('Groups'), groups, groupLink),

@@ -72,7 +72,7 @@ export default {
       silent(data.silent),
       rows.length
         ? table(t('Settings'), [
-            [t('key'), (each) => each.key, { class: 'name wrap' }],
+            [t('key'), (each) => each.key.split(/(?=[A-Z][a-z])/).map((part) => [part, h('wbr', {})]), { class: 'name wrap' }],
             [t('value'), (each) => (each.same ? each.values[0] || h('span.soft', {}, t('empty')) : h('details', {}, h('summary', {}, t('{n} values', { n: number(new Set(each.values).size) })), h('dl.values', {}, data.replicas.map((name, i) => h('div', {}, h('dt', {}, name), h('dd', {}, each.values[i] ?? '–')))))), { class: 'wrap' }],
             ['', (each) => !at.name && button(t('Change'), () => change(each.key, each.same ? each.values[0] : '', foreign), { 'aria-label': t('Change {name}', { name: each.key }) }), { right: true }],
           ], rows, { key: (each) => each.key })

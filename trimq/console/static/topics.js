@@ -7,6 +7,7 @@ import { count, number, rate, t } from './words.js';
 
 const TYPES = ['', 'NORMAL', 'FIFO', 'DELAY', 'TRANSACTION'];
 const rights = (perm) => ({ 6: t('read and write'), 4: t('read only'), 2: t('write only'), 0: t('closed') })[perm];
+const day = (each) => (each.day ? number(each.day) : '–'); // brokers also say 0 before their first count
 
 function edit(name = '', was = {}) {
   ask({
@@ -59,7 +60,7 @@ function list(data, at) {
           [t('last message'), (each) => ago(each.last), { right: true, class: 'line' }],
           [t('read by'), (each) => (each.readers.length ? each.readers.slice(0, 3).map((name, i) => [i ? ', ' : null, groupLink(name)]).concat(each.readers.length > 3 ? ` +${number(each.readers.length - 3)}` : null) : h('span.soft', {}, t('nobody'))), { wide: 1 }],
           [t('queues'), (each) => number(each.queues), { right: true, wide: 1 }],
-          [t('in 24 h'), (each) => number(each.day), { right: true, wide: 2 }],
+          [t('in 24 h'), (each) => day(each), { right: true, wide: 2 }],
           [t('replica groups'), (each) => each.groups.join(', '), { wide: 2, class: 'soft' }],
         ], rows, { key: (each) => each.name })
       : nothing(at.all.q ? t('No topic has {word} in its name.', { word: at.all.q }) : t('There is no topic yet: the first message makes one.'), button(t('Send a message'), () => sendDialog(at.all.q ?? ''))),
@@ -83,7 +84,7 @@ function one(data) {
     facts(
       [t('messages'), number(messages)],
       [t('coming in'), [rate(data.rate), h('small', {}, ` ${t('/s, last minute')}`)]],
-      [t('in 24 h'), number(data.day)],
+      [t('in 24 h'), day(data)],
       [t('last message'), ago(Math.max(0, ...queues.map((each) => each.last)))],
       [t('may be'), rights(was.perm)],
       was.type ? [t('kind'), was.type] : null),

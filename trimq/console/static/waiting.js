@@ -12,7 +12,7 @@ function due(each) {
 // Their messages are stored and hidden until their producers say what becomes of them.
 function transactions(told) {
   if (!told) return nothing(t('These brokers do not tell their undecided transactions.'));
-  if (!told.open) return nothing(t('Every transaction is decided.'));
+  if (!told.open) return nothing(t('No transaction waits for a decision.'));
   return [
     table(t('Undecided transactions'), [
       [t('since'), (each) => ago(each.begunMs), { class: 'line name' }],

@@ -44,7 +44,7 @@ export function rate(value) {
 export function span(ms) {
   const [unit, name] = AGES.findLast(([each]) => ms >= each) ?? AGES[0];
   const value = ms / unit;
-  const shown = name === 's' && value < 10 ? new Intl.NumberFormat(locale, { maximumFractionDigits: 1 }).format(value) : number(name === 'ms' || name === 's' ? Math.round(value) : Math.floor(value));
+  const shown = ['s', 'h', 'd'].includes(name) && value < 10 ? new Intl.NumberFormat(locale, { maximumFractionDigits: 1 }).format(value) : number(name === 'ms' || name === 's' ? Math.round(value) : Math.floor(value));
   return `${shown} ${t(name)}`;
 }
 
