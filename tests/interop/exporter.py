@@ -10,6 +10,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import tempfile
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from urllib.request import urlopen
@@ -25,7 +26,8 @@ from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
 
 TASKS = ("TopicOffset", "Producer", "ConsumerOffset", "BrokerStatsTopic", "BrokerStats", "BrokerRuntimeStats")
-RUNS_S = 90
+START_S = 300
+RUNS_S = 45
 
 
 async def produce(mq: trimq.Client) -> None:
@@ -63,6 +65,12 @@ async def filled(jar: Path, namesrv: str, home: str) -> dict[str, float]:
         nursery.start_soon(consume, mq)
         nursery.start_soon(produce, mq)
         nursery.start_soon(partial(trio.run_process, line, cwd=home, stdout=subprocess.DEVNULL))
+        with trio.fail_after(START_S):
+            while True:
+                await trio.sleep(5)
+                with suppress(OSError):
+                    if await trio.to_thread.run_sync(scrape, port):
+                        break
         await trio.sleep(RUNS_S)
         found = await trio.to_thread.run_sync(scrape, port)
         nursery.cancel_scope.cancel()

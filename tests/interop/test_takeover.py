@@ -15,10 +15,12 @@ import trio
 import trimq
 from tests.backup.test_backup import run, waiting
 from tests.broker.support import User
+from tests.cli.test_truth import says
 from tests.interop.apache import Apache, apache
 from tests.interop.java_home import NotToBeHad
 from tests.support.processes import local_cluster
 from trimq.errors import TrimqError
+from trimq.remoting.system import SystemClock
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 RUNS_S = 20.0
@@ -126,7 +128,9 @@ def test_a_backup_of_rocketmq_is_restored_here_and_there(servers: Apache, tmp_pa
                 await mq.send("orders", b"timed", delay=timedelta(hours=1))
             user = User(mq.instance.remoting, f"127.0.0.1:{servers.ports['broker-a']}")
             half = {"TRAN_MSG": "true", "PGROUP": "p", "CHECK_IMMUNITY_TIME_IN_SECONDS": "600"}
-            assert (await user.send("orders", b"half", props=half, sys_flag=4)).code == 0
+            assert (
+                await user.send("orders", b"half", props=half, sys_flag=4, born_timestamp=SystemClock().wall_ms())
+            ).code == 0
             await trio.sleep(3)  # Apache's queues and timers follow its log in the background
 
     async def found(namesrv: str) -> dict[object, object]:
@@ -147,6 +151,16 @@ def test_a_backup_of_rocketmq_is_restored_here_and_there(servers: Apache, tmp_pa
     assert (saved["messages"], saved["delayed"], saved["waiting"]) == (3000, 1, servers.module == "server5")
     assert saved["undecided"] > 0
     delayed = trio.run(waiting, servers.namesrv, "broker-a", "orders")
+    for line, expected in (
+        ("clusterList", "broker-a 0 ... broker-b 0"),
+        ("topicStatus orders", "holds 3000 messages"),
+        ("consumerProgress readers -t orders", "is 2394 messages behind"),
+        ("statsAll orders", "orders readers 2394"),
+        ("queryMsgByKey orders k7 --json", "body 7"),
+        ("updateBrokerConfig fileReservedTime 48", "72 - 48"),
+        ("updateTopicPerm orders 6", "done"),
+    ):
+        assert says(output := run("admin", *line.split(), "-n", servers.namesrv).stdout, expected), output
     with local_cluster(tmp_path / "ours", groups=2) as cluster:
         run("restore", tmp_path / "b", "-n", cluster.namesrv_address)
         before = trio.run(found, servers.namesrv)

@@ -1,0 +1,67 @@
+"""A store of feature level 3 with trimmed topics, and its backup, open in every later version.
+
+    python -m tests.compat.test_stored_retention COMMIT
+
+makes another one with today's version. One purge is in its snapshot, one in the log behind it.
+"""
+
+from __future__ import annotations
+
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import pytest
+import trio
+
+import trimq
+from broker.config import BrokerConfig, FlushDiskType
+from tests.backup.test_backup import run
+from trimq.standalone import open_standalone
+
+HERE = Path(__file__).parent
+CONFIG = BrokerConfig(broker_name="stored", segment_bytes=8 << 20, flush_disk_type=FlushDiskType.SYNC_FLUSH)
+TOPICS = ("in-snapshot", "in-log")
+
+
+async def said(namesrv: str, *words: object) -> str:
+    return (await trio.to_thread.run_sync(run, *words, "-n", namesrv)).stdout
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("archive", sorted(HERE.glob("retention-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
+@pytest.mark.parametrize("store", ["store", "restored"])
+async def test_what_was_purged_stays_away_and_the_rest_is_there(archive: Path, store: str, tmp_path: Path) -> None:
+    with tarfile.open(archive) as packed:
+        packed.extractall(tmp_path, filter="data")
+    async with open_standalone(tmp_path / store, configure=CONFIG) as server:
+        if store == "restored":
+            assert "2 delayed ones" in await said(server.namesrv, "restore", tmp_path / "backup")
+        for topic in TOPICS:
+            assert "1MiB" in await said(server.namesrv, "admin", "topicRetention", topic)
+            lines = (await said(server.namesrv, "admin", "printMsg", topic)).splitlines()
+            assert [line.split()[-1] for line in lines] == ["kept"]
+
+
+async def fill(directory: Path, archive: Path) -> None:
+    for topic in TOPICS:  # the stop in between writes a snapshot
+        async with (
+            open_standalone(directory / "store", configure=CONFIG) as server,
+            trimq.connect(server.namesrv) as mq,
+        ):
+            await mq.send(topic, b"purged")
+            await said(server.namesrv, "admin", "purgeTopic", topic, "--yes")
+            await said(server.namesrv, "admin", "topicRetention", topic, "--queue-size", "1MiB")
+            await mq.send(topic, b"kept")
+            await mq.send("later", b"delayed", delay_level=18)
+            if topic == TOPICS[-1]:
+                await said(server.namesrv, "backup", directory / "backup")
+                with tarfile.open(archive, "w:xz") as packed:
+                    for name in ("store", "backup"):
+                        packed.add(directory / name, name)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder:
+        trio.run(fill, Path(folder), HERE / f"retention-{sys.argv[1]}.tar.xz")
