@@ -2,14 +2,18 @@
 
     python deploy/wheels.py                       # for every Python from 3.11 on that is found here
     python deploy/wheels.py python3.12            # for this one
+    python deploy/wheels.py --git                 # also try `pip install git+URL`, with a compiler and without
+    python deploy/wheels.py --arm64               # on Debian for x86-64: also a wheel for its Python on arm64
 
-For each Python there is a wheel with the compiled loops, for this platform; one without them serves every machine. Each
-is installed into a fresh environment, where `trimq standalone` and README's example run, in a folder that has a
-`broker.py`, `raft.py` and `namesrv.py` of its own. Ends with status 1 when one fails.
+For each Python there is a manylinux wheel with the compiled loops, for this processor; one without them serves every
+machine. Each is installed into a fresh environment, where `trimq standalone` and README's example run, in a folder that
+has a `broker.py`, `raft.py` and `namesrv.py` of its own. What is built is the last commit. Ends with status 1 when one
+fails.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import re
 import shutil
@@ -17,48 +21,141 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 DIST = ROOT / "dist"
 VERSIONS = [f"3.{minor}" for minor in range(11, 20)]
-COMPILED = "import trimq.message._fast, trimq.servers as s; s._import('broker.log.fast_path')"
+COMPILED = ("trimq.message._fast", "broker.auth.fast_login", "broker.log.fast_path", "broker.store.disk_thread")
+NO_COMPILER = "/no/compiler"
+ARM_COMPILER = "aarch64-linux-gnu-gcc"
+ARM_EMULATOR = "qemu-aarch64-static"
 
 
-def run(*command: object, **environment: str) -> str:
-    done = subprocess.run(
-        list(map(str, command)), env={**os.environ, **environment}, capture_output=True, text=True, check=False
-    )
+def run(*command: object, cwd: Path | None = None, **environment: str) -> str:
+    words = list(map(str, command))
+    done = subprocess.run(words, cwd=cwd, env=os.environ | environment, capture_output=True, text=True, check=False)
     if done.returncode:
-        sys.exit(f"{' '.join(map(str, command))}\n{done.stdout}{done.stderr}")
+        sys.exit(f"{' '.join(words)}\n{done.stdout}{done.stderr}")
     return done.stdout
 
 
-def pythons() -> list[str]:
-    """Every one that runs; `pyenv` has names on the path for versions that it does not start."""
+def pythons() -> dict[str, str]:
+    """By version, every one that runs; `pyenv` has names on the path for versions that it does not start."""
     places = sorted(Path.home().glob(".pyenv/versions/*/bin/python"))
     found: dict[str, str] = {}
     for each in [*map(str, places), *(f"python{version}" for version in VERSIONS), sys.executable]:
         if path := shutil.which(each):
-            told = subprocess.run(
-                [path, "-c", "import sys, ensurepip; print('%d.%d' % sys.version_info[:2])"],
-                capture_output=True,
-                text=True,
-                check=False,
-            )
-            if (version := told.stdout.strip()) in VERSIONS:
-                found.setdefault(version, path)
-    return [found[version] for version in VERSIONS if version in found]
+            ask = [path, "-c", "import sys, ensurepip; print('%d.%d' % sys.version_info[:2])"]
+            found.setdefault(subprocess.run(ask, capture_output=True, text=True, check=False).stdout.strip(), path)
+    return {version: found[version] for version in VERSIONS if version in found}
 
 
-def build(python: str, *, pure: bool) -> Path:
-    """Build one wheel from a copy of what is in git, as somebody else would have it."""
-    with tempfile.TemporaryDirectory() as folder:
-        source = Path(folder, "trimq")
-        run("git", "clone", "-q", "--depth", "1", f"file://{ROOT}", source)
-        run(python, "-m", "pip", "wheel", "-q", "--no-deps", "-w", folder, source, TRIMQ_PURE="1" if pure else "")
-        (wheel,) = Path(folder).glob("*.whl")
+class Workshop:
+    """A temporary folder with a clone of the repository, as somebody else would have it, and auditwheel."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._source = folder / "trimq"
+        run("git", "clone", "-q", ROOT, self._source)
+        self.url = f"git+file://{self._source}"
+        self._tools = self._environment(sys.executable)
+        run(self._tools / "pip", "install", "auditwheel>=6.4", "patchelf")
+
+    def _fresh(self) -> Path:
+        return Path(tempfile.mkdtemp(dir=self._folder))
+
+    def _environment(self, python: str) -> Path:
+        home = self._fresh()
+        run(python, "-m", "venv", home)
+        return home / "bin"
+
+    def build(self, python: str, **environment: str) -> Path:
+        """One wheel in `dist/`. auditwheel finds out which systems a compiled one serves, and names it so."""
+        built = self._fresh()
+        run("git", "clean", "-qfdx", cwd=self._source)
+        run(python, "-m", "pip", "wheel", "--no-deps", "-w", built, self._source, **environment)
+        (wheel,) = built.glob("*.whl")
+        if "-linux_" in wheel.name:
+            path = f"{self._tools}:{os.environ['PATH']}"
+            run(self._tools / "auditwheel", "repair", "-w", built / "named", wheel, PATH=path)
+            (wheel,) = built.glob("named/*.whl")
         return Path(shutil.move(wheel, DIST / wheel.name))
+
+    def check(self, python: str, source: Path | str, *, compiled: bool, **environment: str) -> str:
+        """Install it into a fresh environment and use it; what that took."""
+        there = self._environment(python)
+        started, before = time.monotonic(), processor_s()
+        run(there / "pip", "install", "--no-cache-dir", source, **environment)
+        took = f"{time.monotonic() - started:.0f} s ({processor_s() - before:.0f} s of a processor)"
+        packages = next(there.parent.glob("lib/python*/site-packages"))
+        size = megabytes(packages) - megabytes(packages, "pip", "setuptools", "pkg_resources")
+        installed = f"installed in {took}, {size:.0f} MB of which trimq {megabytes(packages, 'trimq'):.0f}"
+        used = self._use([there / "python"], there / "trimq", compiled=compiled)
+        shutil.rmtree(there.parent)
+        return f"{installed}; {used}"
+
+    def _use(self, python: Sequence[Path | str], trimq: Path, *, compiled: bool) -> str:
+        home = self._fresh()
+        run(*python, "-m", "broker", "--help", cwd=home)  # while nothing else has that name
+        if compiled:
+            run(*python, "-c", f"import {', '.join(COMPILED)}", cwd=home)
+        for name in ("broker.py", "raft.py", "namesrv.py"):
+            (home / name).write_text("raise ImportError('not for trimq')\n")
+        run(*python, "-c", "import trimq.sim", cwd=home)
+        command = [*python, trimq, "standalone", "--port", "0", "--dir", "data", "--print-address"]
+        started = time.monotonic()
+        with (
+            (home / "log").open("w") as log,
+            subprocess.Popen(command, cwd=home, stdout=subprocess.PIPE, stderr=log, text=True) as server,
+        ):
+            try:
+                assert server.stdout is not None
+                address = server.stdout.readline().strip()
+                ready = time.monotonic()
+                printed = run(*python, "-c", readme_example(address), cwd=home) if address else ""
+                ended = time.monotonic()
+            finally:
+                server.terminate()
+        said = (home / "log").read_text()
+        if "stored at" not in printed or "billing" not in printed or ("loops are missing" in said) == compiled:
+            sys.exit(f"README's example printed {printed!r}, and trimq standalone {said!r}")
+        return f"standalone ready in {ready - started:.1f} s, README's example {ended - ready:.1f} s"
+
+    def arm64(self) -> tuple[Path, str]:
+        """Compile against Debian's Python for arm64, and use the wheel with that Python in an emulator."""
+        system = self._debian_for_arm64()
+        version = (system / "usr/bin/python3").resolve().name.removeprefix("python")
+        python = pythons().get(version) or sys.exit(f"--arm64 needs Python {version} on this machine too")
+        wheel = self.build(
+            python,
+            CC=ARM_COMPILER,
+            LDSHARED=f"{ARM_COMPILER} -shared -s",
+            CFLAGS=f"-O3 -fwrapv -DNDEBUG -I{system}/usr/include/python{version} -idirafter {system}/usr/include",
+            SETUPTOOLS_EXT_SUFFIX=f".cpython-{version.replace('.', '')}-aarch64-linux-gnu.so",
+            _PYTHON_HOST_PLATFORM="linux-aarch64",
+        )
+        packages = system / "usr/lib/python3/dist-packages"
+        platforms = [f"--platform=manylinux_2_{glibc}_aarch64" for glibc in range(17, 37)]
+        run(python, "-m", "pip", "install", "--only-binary=:all:", *platforms, "--target", packages, wheel)
+        run(python, "-m", "compileall", "-q", system / f"usr/lib/python{version}")  # or the emulator does, slowly
+        emulated = [ARM_EMULATOR, "-L", system, system / "usr/bin/python3"]
+        return wheel, "emulated: " + self._use(emulated, packages / "bin/trimq", compiled=True)
+
+    def _debian_for_arm64(self) -> Path:
+        """Python and its headers, unpacked into a folder. This machine's own packages stay as they are."""
+        state, system = self._fresh(), self._fresh()
+        for folder in ("lists", "archives"):
+            (state / folder / "partial").mkdir(parents=True)
+        (state / "status").touch()
+        apt = ["apt-get", "-y", "-oAPT::Architecture=arm64", "-oAPT::Architectures=arm64"]
+        apt += [f"-oDir::State={state}", f"-oDir::State::status={state}/status", f"-oDir::Cache={state}"]
+        run(*apt, "update")
+        run(*apt, "install", "--download-only", "--no-install-recommends", "python3", "libpython3-dev", "libstdc++6")
+        for package in state.glob("archives/*.deb"):
+            run("dpkg-deb", "--extract", package, system)
+        return system
 
 
 def readme_example(address: str) -> str:
@@ -67,61 +164,51 @@ def readme_example(address: str) -> str:
     return found[1].replace("127.0.0.1:9876", address)
 
 
-def check(python: str, wheel: Path) -> str:
-    """Install it and use it; what that took."""
-    with tempfile.TemporaryDirectory() as folder:
-        home = Path(folder, "application")
-        home.mkdir()
-        for name in ("broker.py", "raft.py", "namesrv.py"):
-            (home / name).write_text("raise ImportError('not for trimq')\n")
-        started = time.monotonic()
-        run(python, "-m", "venv", Path(folder, "venv"))
-        there = Path(folder, "venv", "bin")
-        made = time.monotonic()
-        run(there / "python", "-m", "pip", "install", "-q", "--disable-pip-version-check", wheel)
-        installed = time.monotonic()
-        os.chdir(home)
-        command = [there / "trimq", "standalone", "--port", "0", "--memory", "--print-address"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
-            try:
-                assert server.stdout is not None
-                address = server.stdout.readline().strip()
-                ready = time.monotonic()
-                (home / "example.py").write_text(readme_example(address))
-                printed = run(there / "python", "example.py")
-            finally:
-                server.terminate()
-        if "stored at" not in printed or "billing" not in printed:
-            sys.exit(f"{wheel.name}: README's example printed {printed!r}")
-        run(there / "python", "-c", "import trimq.sim")
-        if "none-any" not in wheel.name:
-            run(there / "python", "-c", COMPILED)
-        os.chdir(ROOT)
-        run(there / "python", "-m", "broker", "--help")  # with nothing else of that name
-        packages = next(Path(folder, "venv", "lib").glob("python*/site-packages"))
-        size = {
-            name: sum(each.stat().st_size for each in packages.rglob("*") if each.is_file() and wanted(each, packages))
-            for name, wanted in {
-                "trimq": lambda each, root: each.relative_to(root).parts[0].startswith("trimq"),
-                "all": lambda each, root: not each.relative_to(root).parts[0].startswith(("pip", "setuptools")),
-            }.items()
-        }
-        version = run(there / "python", "-V").strip()
-        return (
-            f"{version}: installed in {installed - made:.1f} s (environment {made - started:.1f} s),"
-            f" {size['all'] / 1e6:.1f} MB of which trimq {size['trimq'] / 1e6:.1f}, ready in {ready - installed:.1f} s"
-        )
+def processor_s() -> float:
+    """Of the programs that have ended: what an installation costs, however busy the machine is."""
+    spent = os.times()
+    return spent.children_user + spent.children_system
+
+
+def megabytes(packages: Path, *names: str) -> float:
+    """Of the packages whose names begin so; without names, of all."""
+    files = (each for name in names or ("",) for each in packages.glob(f"{name}*/**/*"))
+    return sum(each.stat().st_size for each in files if each.is_file()) / 1e6
+
+
+def tell(source: Path | str, outcome: str) -> None:
+    name = f"{source.name} ({source.stat().st_size / 1e6:.1f} MB)" if isinstance(source, Path) else source
+    print(f"  {name}\n    {outcome}", flush=True)
 
 
 def main() -> None:
-    chosen = sys.argv[1:] or pythons()
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("python", nargs="*")
+    parser.add_argument("--git", action="store_true")
+    parser.add_argument("--arm64", action="store_true")
+    asked = parser.parse_args()
+    if asked.arm64 and not (shutil.which(ARM_COMPILER) and shutil.which(ARM_EMULATOR)):
+        sys.exit("--arm64 needs: apt-get install gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user-static")
+    if asked.git and run("git", "rev-parse", "--is-shallow-repository", cwd=ROOT).strip() == "true":
+        # pip asks for a partial clone; of a shallow repository git 2.39 then starts fetches without end.
+        sys.exit("--git needs the whole history: git fetch --unshallow")
+    chosen = asked.python or list(pythons().values())
     DIST.mkdir(exist_ok=True)
     for old in DIST.glob("trimq-*.whl"):
         old.unlink()
-    pure = build(chosen[0], pure=True)
-    for python in chosen:
-        for wheel in (build(python, pure=False), pure):
-            print(f"{wheel.name} ({wheel.stat().st_size / 1e6:.2f} MB)  {check(python, wheel)}", flush=True)
+    with tempfile.TemporaryDirectory() as folder:
+        shop = Workshop(Path(folder))
+        pure = shop.build(chosen[0], TRIMQ_PURE="1")
+        if asked.arm64:
+            print("arm64")
+            tell(*shop.arm64())
+        for python in chosen:
+            print(run(python, "-V").strip())
+            for wheel in (pure, shop.build(python, LDFLAGS="-s")):
+                tell(wheel, shop.check(python, wheel, compiled=wheel != pure, CC=NO_COMPILER))
+            if asked.git:
+                tell("git, without a compiler", shop.check(python, shop.url, compiled=False, CC=NO_COMPILER))
+                tell("git, with a compiler", shop.check(python, shop.url, compiled=True))
 
 
 if __name__ == "__main__":
