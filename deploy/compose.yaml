@@ -6,6 +6,7 @@
 
 x-common: &common
   image: trimq
+  pull_policy: never # namesrv-0 builds it
   restart: unless-stopped
   environment:
     NAMESRV_ADDR: trimq-namesrv-0.trimq-namesrv:9876;trimq-namesrv-1.trimq-namesrv:9876
@@ -26,6 +27,7 @@ x-broker: &broker
 services:
   namesrv-0:
     <<: *namesrv
+    pull_policy: build
     build: {context: .., dockerfile: deploy/Dockerfile}
     networks: {default: {aliases: [trimq-namesrv-0.trimq-namesrv]}}
   namesrv-1:

@@ -1,22 +1,27 @@
 """`python -m tests.drills.containers`: the configuration of `deploy/kubernetes` on hosts whose addresses change.
 
 Each broker has a network namespace, as a pod has, and finds the others by the names that a StatefulSet gives. They
-start before any name server does. Then one comes back at another address, with its disk, and is needed at once. Prints
-the messages that are there in the end. Exit status 2 where namespaces cannot be had.
+start before any name server does. Then one comes back at another address, with its disk, and is needed at once; one is
+given another's disk, and is refused. Probes are asked from outside, as the kubelet does. Prints the messages that are
+there in the end. Exit status 2 where namespaces cannot be had.
 """
 
 from __future__ import annotations
 
 import json
+import socket
 import subprocess
 import sys
 import tempfile
 import time
-from contextlib import ExitStack
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from functools import partial
+from http.client import HTTPConnection
 from pathlib import Path
+from typing import TextIO
 
 from trimq import blocking
-from trimq.errors import TrimqError
 from trimq.testing.namespaces import OUTER_HOST, NamespaceError, Namespaces, enter, open_namespaces
 
 CONFIGURATION = Path(__file__).resolve().parents[2] / "deploy" / "kubernetes"
@@ -40,56 +45,74 @@ class Pods:
         names += [f"{OUTER_HOST} trimq-namesrv-{number}.trimq-namesrv" for number in range(2)]
         self._hosts.write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
 
-    def start(self, pod: str, place: str = "") -> None:
+    def start(self, pod: str, place: str = "", *, disk: str = "", log: TextIO | None = None) -> None:
         self.places[pod] = place or self.places[pod]
         self._publish()
-        settings = (CONFIGURATION / f"{pod}.conf").read_text().replace("/var/lib/trimq", str(self._directory / pod))
+        store = self._directory / (disk or pod)
+        settings = (CONFIGURATION / f"{pod}.conf").read_text().replace("/var/lib/trimq", str(store))
         path = self._directory / f"{pod}.conf"
         path.write_text(settings)
         own_hosts = ["unshare", "--mount", "--", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', self._hosts]
         server = [sys.executable, "-m", "trimq.servers", "broker", "-c", path]
         command = [*self._namespaces.prefix(self.places[pod]), *own_hosts, *server]
-        process = self._stack.enter_context(subprocess.Popen(command, stdout=sys.stderr))
+        process = self._stack.enter_context(subprocess.Popen(command, stdout=sys.stderr, stderr=log))
         self._stack.callback(process.kill)
         self._running[pod] = process
+
+    def passes(self, pod: str, probe: str) -> bool:
+        with closing(HTTPConnection(self._namespaces.hosts[self.places[pod]], 10919, timeout=60)) as connection:
+            try:
+                connection.request("GET", probe)
+                return connection.getresponse().status == 200
+            except OSError:
+                return False
 
     def kill(self, pod: str) -> None:
         self._running[pod].kill()
         self._running[pod].wait()
 
 
-def wait_until_ready(namesrv: str) -> None:
-    """Until there is a leader, which makes the topic."""
-    deadline = time.monotonic() + 60  # noqa: TID251
-    while True:
-        try:
-            with blocking.connect(namesrv) as mq:
-                mq.admin.create_topic("orders")
-                return
-        except TrimqError:
-            pass
-        assert time.monotonic() < deadline, "no leader"  # noqa: TID251
+def until(holds: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 120  # noqa: TID251
+    while not holds():
+        assert time.monotonic() < deadline, holds  # noqa: TID251
         time.sleep(0.1)  # noqa: TID251
+
+
+def listens(host: str, port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((host, port)) == 0
 
 
 def run(namespaces: Namespaces, directory: Path) -> list[str]:
     with ExitStack() as stack:
         pods = Pods(namespaces, directory, stack)
-        for pod in reversed(PODS):
-            pods.start(pod)
+        pods.start("trimq-2")
+        until(partial(pods.passes, "trimq-2", "/livez"))
+        assert not pods.passes("trimq-2", "/readyz"), "alone, it is not ready"
+        pods.start("trimq-1")
+        pods.start("trimq-0")
         command = [sys.executable, "-m", "trimq.servers", "namesrv", "-p", "9876"]
         namesrv = stack.enter_context(subprocess.Popen(command, stdout=sys.stderr))
         stack.callback(namesrv.kill)
-        wait_until_ready(f"{OUTER_HOST}:9876")
-        with blocking.connect(f"{OUTER_HOST}:9876", default_timeout=60) as mq:
+        until(partial(listens, OUTER_HOST, 9876))
+        with blocking.connect(f"{OUTER_HOST}:9876", default_timeout=120) as mq:
             mq.send("orders", "before")
+            for pod in PODS:
+                until(partial(pods.passes, pod, "/readyz"))
             pods.kill("trimq-2")
             mq.send("orders", "while it was away")
             pods.start("trimq-2", ELSEWHERE)
             pods.kill("trimq-0")
             mq.send("orders", "with its vote")
             with mq.pull() as reader:
-                return sorted(message.body.decode() for message in reader.iterate("orders"))
+                found = sorted(message.body.decode() for message in reader.iterate("orders"))
+        pods.kill("trimq-1")
+        with (directory / "log").open("w") as log:
+            pods.start("trimq-0", disk="trimq-1", log=log)
+        until(lambda: "store uuid differs" in (directory / "log").read_text())
+        assert not pods.passes("trimq-0", "/readyz")
+        return found
 
 
 def main() -> None:
