@@ -53,3 +53,24 @@ def test_an_assertion_in_the_block_of_a_message_is_not_swallowed(tmp_path: Path)
     assert done.returncode == 1
     assert "b'lamp' == b'chair'" in done.stdout
     assert "handed the message back" in done.stdout
+
+
+BESIDE_OWN_MODULES = """
+import broker, namesrv, raft
+import trimq.sim
+from trimq import blocking
+
+def test_both(mq, mq_cluster):
+    for each in (mq, mq_cluster):
+        with blocking.connect(each.namesrv, default_timeout=120) as client:
+            client.send("t", b"lamp")
+    assert broker.MINE and namesrv.MINE and raft.MINE
+"""
+
+
+def test_an_application_may_have_modules_with_the_names_of_the_servers(tmp_path: Path) -> None:
+    for name in ("broker", "namesrv", "raft"):
+        (tmp_path / f"{name}.py").write_text("MINE = True")
+    (tmp_path / "test_beside.py").write_text(BESIDE_OWN_MODULES)
+    done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout

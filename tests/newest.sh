@@ -1,0 +1,13 @@
+#!/usr/bin/env bash
+# Runs a few tests of client, fixtures and simulator, with the newest Python that is found here.
+# `tests/newest.sh python3.14` takes that one; further arguments go to pytest. `tests/run.sh` calls this.
+set -eu
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+python=${1:-$(.venv/bin/python -c 'from deploy.wheels import pythons; print([*pythons().values()][-1])')}
+venv=$(mktemp -d)
+trap 'rm -rf "$venv"' EXIT
+"$python" -V
+"$python" -m venv "$venv"
+TRIMQ_PURE=1 "$venv/bin/pip" install -q --disable-pip-version-check --no-compile --editable . \
+  'pytest<10' 'pytest-trio<1' 'pytest-timeout<3' 'hypothesis<7'
+"$venv/bin/python" -m pytest -q -m "not slow" tests/client/test_mistakes.py tests/client/test_app.py tests/testing/test_fixtures.py "${@:2}"
