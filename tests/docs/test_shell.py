@@ -1,4 +1,7 @@
-"""The shell of the manual: getting-started runs as it stands, all other commands exist and take their arguments."""
+"""The shell of the manual: getting-started runs as it stands, all other commands exist and take their arguments.
+
+Blocks that need a package registry, other languages or the usual ports run in `tests/interop/test_manual.py`.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +9,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -16,18 +18,21 @@ import click
 import pytest
 
 from broker.config import load_config
-from tests.docs.test_examples import DEFAULT_ADDRESS
+from tests.docs import test_examples
+from tests.docs.blocks import PAGES, ROOT, Block, blocks, lines_of
+from tests.interop import test_frameworks, test_manual
 from trimq.cli import main
 from trimq.standalone import BrokerThread
 
-ROOT = Path(__file__).resolve().parents[2]
-PAGES = ["README.md", "README.zh.md", *(str(page.relative_to(ROOT)) for page in sorted((ROOT / "docs").glob("*.md")))]
 OF_THE_SYSTEM = {"export", "kill", "printf", "seq", "pip", "python3", ".", "kubectl", "docker"}
 
-
-def blocks(page: str, *languages: str) -> list[str]:
-    text = (ROOT / page).read_text(encoding="utf-8")
-    return re.findall(rf"^```(?:{'|'.join(languages)})\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+FROM_THE_SHELL = Block("getting-started", "trimq send orders")
+FROM_A_PROGRAM = Block("getting-started", "python examples/")
+THREE_NODES = Block("getting-started", "deploy/run3.sh  ")
+A_KILL = Block("getting-started", "seq ")
+THE_DRILL = Block("getting-started", "deploy/run3.sh drill")
+THIS_SUITE = Block("contributing", "tests/run.sh")
+"""It is what runs these tests."""
 
 
 def commands(block: str) -> list[list[str]]:
@@ -109,11 +114,10 @@ def shell(script: str, **environment: str) -> str:
 @pytest.mark.slow
 @pytest.mark.computes
 def test_getting_started_with_one_process(mq: BrokerThread) -> None:
-    _, from_the_shell, program, *_ = blocks("docs/getting-started.md", "sh")
-    printed = shell(from_the_shell, NAMESRV_ADDR=mq.namesrv)
+    printed = shell(FROM_THE_SHELL.text, NAMESRV_ADDR=mq.namesrv)
     assert "first order" in printed
     assert "3 messages" in printed or printed.count("stored") >= 3
-    assert "billing order 42" in shell(program, NAMESRV_ADDR=mq.namesrv)
+    assert "billing order 42" in shell(FROM_A_PROGRAM.text, NAMESRV_ADDR=mq.namesrv)
 
 
 @pytest.mark.slow
@@ -125,11 +129,9 @@ def test_getting_started_with_three_nodes(tmp_path: Path) -> None:
     def own(call: re.Match[str]) -> str:
         return f"{call[1]} {call[2] or 'up --base-port 0'} --dir {folder}"
 
-    started = [each for each in blocks("docs/getting-started.md", "sh") if "run3.sh" in each]
-    assert len(started) == 3
     environment: dict[str, str] = {}
     try:
-        for block in started:
+        for block in (THREE_NODES.text, A_KILL.text, THE_DRILL.text):
             printed = shell(
                 re.sub(r"(deploy/run3\.sh)(?: (\w+))?", own, block)
                 .replace("--rounds 5", "--rounds 1")
@@ -143,11 +145,12 @@ def test_getting_started_with_three_nodes(tmp_path: Path) -> None:
         shell(f"deploy/run3.sh wipe --dir {folder}")
 
 
-def test_the_page_of_a_browser_is_javascript(tmp_path: Path) -> None:
-    node = shutil.which("node")
-    if node is None:
-        pytest.skip("needs Node.js")
-    for number, block in enumerate(blocks("docs/client.md", "js")):
-        path = tmp_path / f"{number}.mjs"
-        path.write_text(block.replace(DEFAULT_ADDRESS, ""))
-        subprocess.run([node, "--check", path], check=True)
+@pytest.mark.parametrize("page", [page for page in PAGES if ".zh." not in page])
+def test_every_block_is_run_by_a_test(page: str) -> None:
+    named = [*globals().values(), *vars(test_manual).values(), *vars(test_frameworks).values()]
+    run = [each.text for each in named if isinstance(each, Block)] + blocks(page, "properties")
+    if page in (*test_examples.PAGES, "docs/simulation.md", "docs/testing.md"):
+        run += blocks(page, "python")
+    known = {line for block in run for line in lines_of(block)}
+    others = [line for block in blocks(page, r"(?!text)\w+") for line in lines_of(block) if line not in known]
+    assert not others, "name its `Block` in tests/interop/test_manual.py and run it there; output is marked ```text"

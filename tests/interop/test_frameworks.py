@@ -9,6 +9,7 @@ import signal
 import sqlite3
 import subprocess
 import time
+import urllib.parse
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -16,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.blocks import Block
 from tests.interop.environments import python_with
 from tests.support.ports import free_port
 from trimq import Start, blocking
@@ -24,6 +26,8 @@ from trimq.testing.cluster import ClusterThread
 ROOT = Path(__file__).resolve().parents[2]
 REQUIREMENTS = ["fastapi", "uvicorn", "celery>=5.3,<6", "django>=5,<7", "psycopg[binary]>=3.1,<4"]
 WITHIN_S = 120
+CELERY = Block("frameworks", "from celery")
+MIGRATION = Block("frameworks", "from trimq import outbox")
 
 pytestmark = pytest.mark.interop
 
@@ -136,3 +140,32 @@ def test_outbox_of_django_and_postgresql(python: Path, mq_cluster: ClusterThread
         with mq.pull() as reader:
             found = sorted(int(each.body) for each in reader.iterate("shop-orders", start=Start.FIRST))
     assert found == list(range(100))
+
+
+def test_celery_as_the_manual_has_it(python: Path, mq_cluster: ClusterThread) -> None:
+    program = CELERY.text.replace("127.0.0.1:9876", mq_cluster.namesrv) + "app.send_task('bill')"
+    subprocess.run([python, "-c", program], check=True)
+    with blocking.connect(mq_cluster.namesrv) as mq, mq.pull() as reader:
+        assert [json.loads(each.body)["headers"]["task"] for each in reader.iterate("celery")] == ["bill"]
+
+
+MIGRATE = """
+import sys, django, trimq
+from django.conf import settings
+from django.db import connection, migrations, transaction
+settings.configure(DATABASES={"default": eval(sys.argv[1])})
+django.setup()
+with connection.schema_editor() as editor:
+    state = migrations.state.ProjectState()
+    migrations.RunPython(forwards).database_forwards("shop", editor, state, state)
+with transaction.atomic():
+    outbox.put(connection, trimq.Message(topic="orders", body=b"lamp"))
+assert outbox.pending(connection) == 1
+"""
+
+
+def test_the_migration_of_the_manual(python: Path, postgres: str, tmp_path: Path) -> None:
+    server = {"NAME": "postgres", "USER": "shop", "HOST": "127.0.0.1", "PORT": urllib.parse.urlsplit(postgres).port}
+    for engine, database in {"postgresql": server, "sqlite3": {"NAME": str(tmp_path / "shop.db")}}.items():
+        settings = {"ENGINE": f"django.db.backends.{engine}", **database}
+        subprocess.run([python, "-c", MIGRATION.text + MIGRATE, repr(settings)], check=True)

@@ -1,0 +1,38 @@
+"""The code blocks of the manual, for the tests that run them."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+PAGES = ["README.md", "README.zh.md", *(str(page.relative_to(ROOT)) for page in sorted((ROOT / "docs").glob("*.md")))]
+
+
+def blocks(page: str, *languages: str) -> list[str]:
+    text = (ROOT / page).read_text(encoding="utf-8")
+    return re.findall(rf"^```(?:{'|'.join(languages)})\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+
+
+def lines_of(block: str) -> list[str]:
+    """Without comments."""
+    return [line for line in re.sub(r"(?m)(^| +)#.*", "", block).splitlines() if line]
+
+
+@dataclass(frozen=True)
+class Block:
+    """The block of a page of `docs` that begins so. A test module names those that it runs as constants."""
+
+    page: str
+    beginning: str
+
+    @property
+    def text(self) -> str:
+        found = [each for each in blocks(f"docs/{self.page}.md", r"\w+") if each.startswith(self.beginning)]
+        assert len(found) == 1, f"{len(found)} blocks are {self}"
+        return found[0]
+
+    @property
+    def lines(self) -> list[str]:
+        return lines_of(self.text)
