@@ -17,6 +17,7 @@ from pathlib import Path
 import click
 import pytest
 
+import namesrv.config
 from broker.config import load_config
 from tests.docs import test_examples
 from tests.docs.blocks import PAGES, ROOT, Block, blocks, lines_of
@@ -92,7 +93,8 @@ def test_every_setting_is_known(page: str, tmp_path: Path) -> None:
     for number, block in enumerate(blocks(page, "properties")):
         path = tmp_path / f"{number}.conf"
         path.write_text(block.replace('"..."', '"a secret"'))
-        assert not load_config(path, defaults={"brokerName": "b"}, environment={}).notices
+        of_a_broker = load_config(path, defaults={"brokerName": "b"}, environment={}).notices
+        assert not of_a_broker or not namesrv.config.read(path)[1], of_a_broker
 
 
 def shell(script: str, **environment: str) -> str:
