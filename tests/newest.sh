@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs a few tests of client, fixtures and simulator, with the newest Python that is found here.
-# `tests/newest.sh python3.14` takes that one; further arguments go to pytest. `tests/run.sh` calls this.
+# `tests/newest.sh python3.14` takes that one; further arguments go to pytest.
 set -eu
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 python=${1:-$(.venv/bin/python -c 'from deploy.wheels import pythons; print([*pythons().values()][-1])')}

@@ -27,6 +27,8 @@ NEW_VERSION = Block("upgrade", "python3 -m venv")
 NEXT_NODE = Block("upgrade", "trimq admin group list")
 TRUST = Block("operations", "trimq admin group trust-log")
 RETENTION = Block("operations", "trimq admin topicRetention")
+SPREAD = Block("logical-queues", "trimq admin topic spread")
+DRAIN = Block("logical-queues", "trimq admin group drain")
 CONSOLE = Block("console", "trimq console")
 ACCOUNTS = Block("security", "trimq account add root")
 ROTATE = Block("security", "trimq account rotate")
@@ -177,6 +179,16 @@ def test_a_topic_is_limited_and_purged(machine: Machine) -> None:
     limit, purge = RETENTION.lines
     machine.run("trimq send clicks lamp", limit, f"{purge} --yes")  # nobody is there to be asked
     assert "lamp" not in machine.run("trimq consume clicks --no-follow")
+
+
+def test_queues_are_spread_and_a_group_is_drained(machine: Machine) -> None:
+    for each in (ROOT / "deploy/conf/2m-noslave").glob("*.conf"):
+        (machine.home / each.name).write_text(each.read_text().replace("/var/lib/trimq", str(machine.home)))
+        machine.start(f"trimq-broker -c {each.name}")
+    machine.start("trimq-namesrv")
+    machine.until("trimq admin clusterList", "broker-a.*broker-b")
+    machine.run(*SPREAD.lines, *DRAIN.lines)
+    assert "stored" in machine.run("trimq send orders lamp")
 
 
 def test_a_broker_for_tests_leaves_nothing(machine: Machine) -> None:
