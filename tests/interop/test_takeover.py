@@ -119,7 +119,8 @@ def test_a_backup_of_rocketmq_is_restored_here_and_there(servers: Apache, tmp_pa
             await mq.admin.create_topic("orders", queues=3)
             async with mq.producer() as producer, producer.stream() as stream:
                 for number in range(3000):
-                    await stream.send(trimq.Message(topic="orders", body=b"%d" % number, keys=[f"k{number}"]))
+                    message = trimq.Message(topic="orders", body=b"%d" % number, keys=[f"k{number}"])
+                    await stream.send(message, queue=trimq.Queue("orders", f"broker-{'ab'[number % 2]}", number % 3))
             await reader.commit({queue: 100 + queue.id for queue in await reader.queues("orders")})
             async with mq.producer() as producer:
                 later = trimq.Message(topic="orders", body=b"later", delay_level=18)
