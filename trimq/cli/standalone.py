@@ -97,6 +97,9 @@ async def _run(
     from broker.process import quiet_collector
     from trimq.standalone import open_standalone
 
+    if console_port != -1:
+        import trimq.console.server  # noqa: F401  (now: while a module loads, servers that are "ready" answer nobody)
+
     warn_without_compiled_loops()
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, trio.CancelScope() as serving:
         async with trio.open_nursery() as nursery:
