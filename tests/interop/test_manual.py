@@ -182,11 +182,13 @@ def test_a_topic_is_limited_and_purged(machine: Machine) -> None:
 
 
 def test_queues_are_spread_and_a_group_is_drained(machine: Machine) -> None:
-    for each in (ROOT / "deploy/conf/2m-noslave").glob("*.conf"):
-        (machine.home / each.name).write_text(each.read_text().replace("/var/lib/trimq", str(machine.home)))
-        machine.start(f"trimq-broker -c {each.name}")
+    for name, port in {"broker-a": 10911, "broker-b": 11911}.items():
+        keys = [f"brokerName={name}", f"listenPort={port}", f"storePathRootDir={machine.home / name}"]
+        keys += ["enableDLegerCommitLog=true", f"dLegerPeers=n0-127.0.0.1:{port + 100}", "dLegerSelfId=n0"]
+        (machine.home / f"{name}.conf").write_text("\n".join([*keys, "namesrvAddr=127.0.0.1:9876"]))
+        machine.start(f"trimq-broker -c {name}.conf")
     machine.start("trimq-namesrv")
-    machine.until("trimq admin clusterList", "broker-a.*broker-b")
+    machine.until("trimq admin group list", "broker-a.*leader.*broker-b.*leader")
     machine.run(*SPREAD.lines, *DRAIN.lines)
     assert "stored" in machine.run("trimq send orders lamp")
 
