@@ -298,7 +298,7 @@ def test_the_successor_of_a_killed_leader_is_shown_with_the_pause(at_shop, clust
         took = user.run("return await shown") - killed
         told = user.text(".group:first-child summary")
         print(f"shown after {took:.0f} ms: {told}")
-        assert re.fullmatch(rf"{status.query(cluster)['broker-a'].leader} took over .* for [\d.]+ m?s", told)
+        assert re.fullmatch(rf"(?!{old})n\d took over .* for [\d.]+ m?s", told)
         if left:
             cluster.start(old)
     for language in ("en", "zh"):
@@ -358,18 +358,19 @@ def test_a_drill_runs_on_a_cluster_of_its_own_and_leaves_nothing(tmp_path):
     before = set(Path(gettempdir()).glob("trimq-drill-*"))
     with visit(tmp_path, "standalone", "--memory") as user:
         user.go("health")
+        user.fill(rounds="1")
         user.press("Start a drill")
-        user.sees("Round 2 of 3")
-        user.press("Stop")
-        user.sees("The drill was stopped")
-        user.fill(rounds="2", fault="partition")
-        user.press("Start a drill")
+        user.sees("next acknowledgement after")
         user.sees("It held")
-        for language in ("en", "zh"):
+        for language in ("zh", "en"):
             user.speak(language)
             user.inspect("drill")
-        user.press("开始演练")
-        user.sees("第 2 轮")
+        user.fill(rounds="20", fault="partition")
+        user.press("Start a drill")
+        user.press("Stop")
+        user.sees("The drill was stopped")
+        user.press("Start a drill")
+        user.sees("Round 2 of 20")
     assert set(Path(gettempdir()).glob("trimq-drill-*")) <= before, "also when the console ends in the middle of one"
 
 

@@ -31,7 +31,7 @@ def test_what_a_dead_replica_had_told_is_kept_and_ends_where_the_others_miss_it(
     dead.told(100.0, "n0", status((9000, "leader", 2, "n0", True)))
     heir.told(100.0, "n1", status(FOLLOWED))
     dead.missed(100.8)
-    heir.told(100.5, "n1", status(FOLLOWED, *ELECTED))
+    heir.told(100.5, "n1", status((9500, *FOLLOWED[1:]), *ELECTED))
     lane = spans(dead, [heir], 95.0, 101.0)
     assert [(round(each.start, 2), round(each.end, 2), each.kind) for each in lane] == [
         (95.0, 100.44, "leads"),
@@ -74,8 +74,8 @@ def test_a_lane_does_not_grow_for_ever():
     assert len(lane.changes) < 1000
 
 
-def test_a_slow_answer_does_not_lengthen_a_pause():
+def test_a_slow_answer_neither_lengthens_nor_moves_a_pause():
     lane = Lane()
     for arrived in (100.0, 100.3):
         lane.told(arrived, "n1", status(*ELECTED))
-        assert [round(each.end - each.start, 3) for each in lane.pauses()] == [0.05]
+        assert [(round(each.start, 2), round(each.end, 2)) for each in lane.pauses()] == [(99.94, 99.99)]

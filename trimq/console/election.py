@@ -17,6 +17,8 @@ __all__ = ["Change", "Lane", "Pause", "Span", "spans"]
 KEPT_S = 600.0
 LATE_S = 2.0
 """An answer that was slow tells the same changes as if they had been up to so much later."""
+DRIFT_S = 0.001
+"""Two clocks run apart by less between two answers."""
 GONE = "gone"
 
 
@@ -94,6 +96,8 @@ class Lane:
             first = new[0]
             known = self.changes if status.roles and status.pid == self.pid else []
             same = [each.at for each in known if each.at > first.at - LATE_S and replace(each, at=first.at) == first]
+            if len(same) == 1 and (late := first.at - same[0] - DRIFT_S) > 0:  # the quickest answer told it best
+                new = [replace(each, at=each.at - late) for each in new]
             self.changes = [each for each in self.changes if each.at < min([first.at - 0.02, *same])] + new
         self.node, self.pid, self.heard = node, status.pid, now
         self._forget(now)

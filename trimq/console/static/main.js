@@ -58,12 +58,12 @@ function turn() {
     watch(...feed, ({ data, error = '' }) => {
       shown = error && !shown.old ? { ...shown, error } : { data, error, heard: Date.now(), feed: feed[0] };
       if (feed[0] === 'cluster') pulse = data;
-      paint();
+      paintSoon();
     }),
     ...(page().beside ?? []).map((name) =>
       watch(name, {}, ({ data }) => {
         beside[name] = data;
-        paint();
+        paintSoon();
       })),
   ];
   paint();
@@ -168,6 +168,15 @@ function paint() {
   if (asked && !asked.open) asked.showModal();
 }
 
+// Readings come in bursts during an election: a slow browser draws the newest only, a hidden one none.
+let frame = 0;
+function paintSoon() {
+  frame ||= requestAnimationFrame(() => {
+    frame = 0;
+    paint();
+  });
+}
+
 dialogs.redraw = paint;
 line.told = paint;
 document.addEventListener('keydown', (event) => {
@@ -177,10 +186,10 @@ document.addEventListener('keydown', (event) => {
   }
 });
 window.addEventListener('hashchange', turn);
-setInterval(paint, 1000);
+setInterval(paintSoon, 1000);
 watch('pulse', {}, (reading) => {
   pulse = reading.data;
-  paint();
+  paintSoon();
 });
 document.documentElement.dataset.language = language;
 turn();

@@ -28,6 +28,7 @@ export function finding(sentence) {
 
 const locale = language === 'zh' ? 'zh-CN' : 'en-GB';
 const whole = new Intl.NumberFormat(locale, { maximumFractionDigits: 0 });
+const tenths = new Intl.NumberFormat(locale, { maximumFractionDigits: 1 });
 const AGES = [[1, 'ms'], [1_000, 's'], [60_000, 'min'], [3_600_000, 'h'], [86_400_000, 'd']];
 
 export const number = (value) => whole.format(value);
@@ -37,14 +38,14 @@ export const count = (value, thing) => t(value === 1 ? `{n} ${thing}` : `{n} ${t
 
 export function rate(value) {
   if (!value) return '0';
-  return new Intl.NumberFormat(locale, { maximumFractionDigits: value < 10 ? 1 : 0 }).format(value);
+  return (value < 10 ? tenths : whole).format(value);
 }
 
 // A time that passed, in its largest unit: 45 ms, 6.3 s, 4 min.
 export function span(ms) {
   const [unit, name] = AGES.findLast(([each]) => ms >= each) ?? AGES[0];
   const value = ms / unit;
-  const shown = ['s', 'h', 'd'].includes(name) && value < 10 ? new Intl.NumberFormat(locale, { maximumFractionDigits: 1 }).format(value) : number(name === 'ms' || name === 's' ? Math.round(value) : Math.floor(value));
+  const shown = ['s', 'h', 'd'].includes(name) && value < 10 ? tenths.format(value) : number(name === 'ms' || name === 's' ? Math.round(value) : Math.floor(value));
   return `${shown} ${t(name)}`;
 }
 
@@ -52,10 +53,10 @@ export function size(bytes) {
   const names = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
   let at = 0;
   for (; bytes >= 1024 && at < names.length - 1; at++) bytes /= 1024;
-  return `${new Intl.NumberFormat(locale, { maximumFractionDigits: bytes < 10 && at ? 1 : 0 }).format(bytes)} ${names[at]}`;
+  return `${(bytes < 10 ? tenths : whole).format(bytes)} ${names[at]}`;
 }
 
-export const percent = (value) => new Intl.NumberFormat(locale, { style: 'percent', maximumFractionDigits: 0 }).format(value);
+export const percent = new Intl.NumberFormat(locale, { style: 'percent', maximumFractionDigits: 0 }).format;
 
 const clock = new Intl.DateTimeFormat(locale, { hour: '2-digit', minute: '2-digit', second: '2-digit', hourCycle: 'h23' });
 const day = new Intl.DateTimeFormat(locale, { day: 'numeric', month: 'short' });
