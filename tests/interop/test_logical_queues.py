@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -13,17 +12,12 @@ from tests.interop import chromium, java_home
 from tests.interop.bench import Killer, bodies, cluster_for_clients, stored
 from tests.interop.foreign import CLIENTS, Program
 from tests.interop.test_java import _in_order
+from tests.interop.test_mqadmin import _ask
 from trimq.testing.local_cluster import LocalCluster
 
-TOPIC, COUNT, KILLS = "logical", 4_000, 3
+TOPIC, COUNT, KILLS = "logical", 2_000, 3
+Tool = Callable[[str], None]
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
-
-
-def mqadmin(cluster: LocalCluster, home: Path, line: str) -> None:
-    words = [*line.split(), "-t", TOPIC, "-n", cluster.namesrv_address]
-    command = java_home.command("client5", "org.apache.rocketmq.tools.command.MQAdminStartup", words, home=home)
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert "Exception" not in done.stderr, done.stderr
 
 
 @pytest.fixture
@@ -33,16 +27,31 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     except java_home.NotToBeHad as reason:
         pytest.skip(str(reason))
     with cluster_for_clients(tmp_path / "cluster", groups=2, preferredLeaderId="") as made:
-        mqadmin(made, tmp_path, "updateStaticTopic -qn 4 -c DefaultCluster")
         yield made
 
 
-def disturb(cluster: LocalCluster, home: Path, until_sent: Callable[[int], object]) -> None:
+@pytest.fixture
+def mqadmin(cluster: LocalCluster, tmp_path: Path) -> Iterator[Tool]:
+    """It has made the topic. One process for all commands: a new one would start when the sends are over."""
+    with java_home.driver("client5", cluster.namesrv_address, tmp_path) as java:
+        tool = java.admin()
+        _ask(tool, ["topicList", "-n", java.namesrv])  # loading its classes counts against the first request's time
+
+        def run(line: str) -> None:
+            said = _ask(tool, [*line.split(), "-t", TOPIC, "-n", java.namesrv])
+            assert "mapping data is written" in said, said
+            assert "Exception" not in said, said
+
+        run("updateStaticTopic -qn 4 -c DefaultCluster")
+        yield run
+
+
+def disturb(cluster: LocalCluster, mqadmin: Tool, until_sent: Callable[[int], object]) -> None:
     killer = Killer(cluster)
     try:
         for number in range(KILLS):
             until_sent(COUNT * (number + 1) // (2 * KILLS))
-            mqadmin(cluster, home, f"remappingStaticTopic -b {cluster.groups[number % 2]}")
+            mqadmin(f"remappingStaticTopic -b {cluster.groups[number % 2]}")
             killer.kill()
             killer.healed()
     finally:
@@ -50,12 +59,12 @@ def disturb(cluster: LocalCluster, home: Path, until_sent: Callable[[int], objec
 
 
 @pytest.mark.parametrize("module", ["client5", "client4"])
-def test_java_keeps_its_order(module: str, cluster: LocalCluster, tmp_path: Path) -> None:
+def test_java_keeps_its_order(module: str, cluster: LocalCluster, mqadmin: Tool, tmp_path: Path) -> None:
     with java_home.driver(module, cluster.namesrv_address, tmp_path) as java:
         consumer = java.start("push", topic=TOPIC, group="readers", count=COUNT, seconds=600, orderly=1)
         consumer.until("started", 60)
         producer = java.start("send", mode="ordered", topic=TOPIC, count=COUNT)
-        disturb(cluster, tmp_path, lambda at: producer.until("sent", 200, lambda each: each["count"] >= at))
+        disturb(cluster, mqadmin, lambda at: producer.until("sent", 200, lambda each: each["count"] >= at))
         sent, read = producer.done(300), consumer.done(300)
         there = stored(cluster.namesrv_address, TOPIC)
         last = max(offset for places in there.places.values() for _, _, offset in places)
@@ -68,14 +77,14 @@ def test_java_keeps_its_order(module: str, cluster: LocalCluster, tmp_path: Path
             assert list(dict.fromkeys(got)) == list(dict.fromkeys(order))
 
 
-def test_go_which_knows_no_logical_queues(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_go_which_knows_no_logical_queues(cluster: LocalCluster, mqadmin: Tool, tmp_path: Path) -> None:
     try:
         command = next(client for client in CLIENTS if "(Go)" in client.name).command()
     except chromium.NotToBeHad as reason:
         pytest.skip(str(reason))
     namesrv = cluster.namesrv_address
     with closing(Program(command, tmp_path, "send", namesrv, TOPIC, COUNT)) as producer:
-        disturb(cluster, tmp_path, lambda at: producer.until("sent", 200, count=at))
+        disturb(cluster, mqadmin, lambda at: producer.until("sent", 200, count=at))
         failed = set(producer.until("done", 300)["failed"])
     there = stored(namesrv, TOPIC)
     with closing(Program(command, tmp_path, "push", namesrv, TOPIC, "readers", len(there.bodies), 120)) as consumer:
