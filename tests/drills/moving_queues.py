@@ -23,6 +23,7 @@ from trimq.cli.admin.session import Session, open_session
 from trimq.cli.admin.spread import Drain, Placement, even_shares
 from trimq.errors import TrimqError
 from trimq.testing.local_cluster import LocalCluster
+from trimq.testing.status import wait_ready_blocking
 from trimq.wire.body.stats import TopicStatsTable
 from trimq.wire.codes import LanguageCode, RequestCode
 from trimq.wire.command import Command
@@ -60,7 +61,7 @@ class Drill:
     async def stored(self, group: str) -> int:
         """Messages in the group's physical queues, which it tells Java's tools."""
         ask = Command(code=RequestCode.GET_TOPIC_STATS_INFO, ext={"topic": TOPIC}, language=LanguageCode.JAVA)
-        answer = await self.mq.instance.remoting.invoke((await self.session.leaders())[group], ask)
+        answer = await self.mq.instance.call(group, ask)
         return sum(each.maxOffset for each in TopicStatsTable.from_json(answer.body).offsetTable.values())
 
     async def place(self, homes: dict[int, str]) -> None:
@@ -95,6 +96,7 @@ class Drill:
             await trio.sleep(0.5)
         figures["longest_pause_ms"] = self.longest * 1000
         figures["consumed_per_s"] = (self.history.processed - before) / (trio.current_time() - began)
+        await trio.to_thread.run_sync(wait_ready_blocking, self.cluster)
 
         began = trio.current_time()
         hosts = tuple(self.cluster.client_address(node, groups[0]) for node in self.cluster.nodes)

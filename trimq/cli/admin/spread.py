@@ -16,7 +16,7 @@ import trio
 from trimq.cli.admin.session import Session, cluster_option, leader_of, open_session
 from trimq.cli.admin.topic import queue_offsets
 from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async
-from trimq.errors import BadRequest, NoRoute
+from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.route import MappingDetail, MappingItem
@@ -243,15 +243,20 @@ class Drain:
         ends: list[object] = []
         quiet_at = 0.0
         while True:
-            address = await self._address()
-            names = [config.topicName for config in self.plain if config.topicName not in (DEFAULT_TOPIC, self.group)]
-            now: list[object] = [await queue_offsets(self.session, name, address) for name in names]
-            if now != ends:
-                ends, quiet_at = now, trio.current_time() + QUIET_S
-            left = await self.left()
-            if trio.current_time() < quiet_at:
-                left.append(f"producers may have old routes: plain topics have to get no message for {QUIET_S:g} s")
-            left = left or await self.left(release=True)
+            try:
+                address = await self._address()
+                names = [each.topicName for each in self.plain if each.topicName not in (DEFAULT_TOPIC, self.group)]
+                now: list[object] = [await queue_offsets(self.session, name, address) for name in names]
+                if now != ends:
+                    ends, quiet_at = now, trio.current_time() + QUIET_S
+                left = await self.left()
+                if trio.current_time() < quiet_at:
+                    left.append(f"producers may have old routes: plain topics must get no message for {QUIET_S:g} s")
+                left = left or await self.left(release=True)
+            except (BrokerError, Disconnected, NoRoute) as error:  # an election must not end a long wait
+                if isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION:
+                    raise
+                left = [str(error)]
             if not left or trio.current_time() >= deadline:
                 return left
             tell(left)
