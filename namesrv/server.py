@@ -188,9 +188,13 @@ async def serve_namesrv(
         tls = config.tls
         if tls is not None:
             tls.context()  # files that cannot be used stop the start
-        grpc, settings = Clients(), SettingsOnly()
-        route = Kind(pb.QueryRouteRequest, pb.QueryRouteResponse, Routing().query)
-        kinds = {"QueryRoute": route, **settings.kinds, **Decisions().kinds}
+        grpc, settings, routing = Clients(), SettingsOnly(), Routing()
+        kinds = {
+            "QueryRoute": Kind(pb.QueryRouteRequest, pb.QueryRouteResponse, routing.query),
+            "QueryAssignment": Kind(pb.QueryAssignmentRequest, pb.QueryAssignmentResponse, routing.assign),
+            **settings.kinds,
+            **Decisions().kinds,
+        }
         grpc.open(kinds, settings, GrpcRequests(server, brokers, nursery).serve)
         remoting = RemotingServer(server, limits=limits or Limits(), tls=tls, grpc=grpc)
         try:

@@ -20,7 +20,7 @@ from broker.features.feature import Feature, ReplicaContext
 from broker.metadata.groups import settings_of
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import Asked, Client, Exchange, Steps
-from trimq.grpc.route import Routing
+from trimq.grpc.route import Routing, assignment
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.pop import QueryAssignmentRequest, QueryAssignmentResponse
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -43,15 +43,8 @@ class Assigning(Feature):
     def query(self, exchange: Exchange, request: pb.QueryAssignmentRequest) -> Steps:
         self._note_address(exchange.client, request.endpoints)
         route = yield from self._routing.look_up(exchange, request.topic)
-        readable = [each for each in route.message_queues if each.permission in (pb.READ, pb.READ_WRITE)]
         group = self._state.groups.get(request.group.name)
-        if group is None or not settings_of(group.settings).consume_message_orderly:
-            readable = list({each.broker.name: each for each in readable}.values())
-            for each in readable:
-                each.id = ANY_QUEUE
-        return pb.QueryAssignmentResponse(
-            status=route.status, assignments=[pb.Assignment(message_queue=each) for each in readable]
-        )
+        return assignment(route, by_queue=group is not None and settings_of(group.settings).consume_message_orderly)
 
     def _note_address(self, client: Client, configured: pb.Endpoints) -> None:
         """A client that found this broker by a name server on the same host reaches both by the same name."""

@@ -42,6 +42,8 @@ def client(address):
 def test_a_name_server_and_a_broker_tell_the_same_route(broker, address, client):
     with Client(broker.namesrv) as asks:
         there, here = asks.route("orders"), client.route("orders")
+        request = pb.QueryAssignmentRequest(topic={"name": "orders"}, group={"name": "g"})
+        assert asks.call("QueryAssignment", request) == client.call("QueryAssignment", request)
     assert there == here
     assert here.status.code == Code.OK
     assert {each.id for each in here.message_queues} == {0, 1, 2, 3}

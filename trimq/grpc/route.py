@@ -20,11 +20,12 @@ from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import NODE, Asked, Client, Exchange, Steps
 from trimq.grpc.status import OK, Code, status_of
 from trimq.message.names import DEFAULT_TOPIC, LOGICAL_GROUP
+from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 
-__all__ = ["EVERY_TYPE", "QUEUES_OF_NEW", "Routing"]
+__all__ = ["EVERY_TYPE", "QUEUES_OF_NEW", "Routing", "assignment"]
 
 EVERY_TYPE: Final = (pb.NORMAL, pb.FIFO, pb.DELAY, pb.TRANSACTION)
 _NODE_JOINS: Final = frozenset({"1.0.8"})
@@ -61,9 +62,13 @@ class Routing:
         return f"{name}:{port}" if host == client.local.rpartition(":")[0] else address
 
     def query(self, exchange: Exchange, request: pb.QueryRouteRequest) -> Steps:
-        if len(request.endpoints.addresses) == 1:
-            exchange.client.dialled = request.endpoints
+        _note_dialled(exchange.client, request.endpoints)
         return (yield from self.look_up(exchange, request.topic))
+
+    def assign(self, exchange: Exchange, request: pb.QueryAssignmentRequest) -> Steps:
+        """QueryAssignment at a name server, where Go's client asks. Brokers keep a group's order with any queue too."""
+        _note_dialled(exchange.client, request.endpoints)
+        return assignment((yield from self.look_up(exchange, request.topic)), by_queue=False)
 
     def look_up(self, exchange: Exchange, resource: pb.Resource) -> Generator[Asked, Asked, pb.QueryRouteResponse]:
         """The same for a client that is connected by another address, perhaps."""
@@ -123,6 +128,23 @@ class Routing:
         elif client.language in (NODE, "RUST"):
             del hosts[1:]
         return pb.Endpoints(scheme=scheme, addresses=hosts)
+
+
+def assignment(route: pb.QueryRouteResponse, *, by_queue: bool) -> pb.QueryAssignmentResponse:
+    """From where a push consumer receives: each readable queue, or each replica group with any of its queues."""
+    readable = [each for each in route.message_queues if each.permission in (pb.READ, pb.READ_WRITE)]
+    if not by_queue:
+        readable = list({each.broker.name: each for each in readable}.values())
+        for each in readable:
+            each.id = ANY_QUEUE
+    return pb.QueryAssignmentResponse(
+        status=route.status, assignments=[pb.Assignment(message_queue=each) for each in readable]
+    )
+
+
+def _note_dialled(client: Client, configured: pb.Endpoints) -> None:
+    if len(configured.addresses) == 1:
+        client.dialled = configured
 
 
 def _address(text: str) -> pb.Address:
