@@ -25,6 +25,7 @@ Without it every send comes by itself, and the same bytes are stored and answere
 from __future__ import annotations
 
 import logging
+import math
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -224,6 +225,8 @@ class Sends:
                 continue
             now_ms = max(self._terms.clock.wall_ms(), term.view.log_time)
             suspects = term.unheard.suspects(key_hash, newest, self._state.applied_end, now_ms)
+            if _came_by_grpc(head, elements[number]):
+                suspects = [Suspect(newest, math.inf)]
             place = self._first_copy(term, suspects, head, elements[number], now_ms, known, unread) if waits else None
             if place is not None:
                 places[number] = place
@@ -813,6 +816,11 @@ def _run_sizes(reqs: Sequence[PutMessage]) -> list[int]:
             sizes.append(1)
             last = place
     return sizes
+
+
+def _came_by_grpc(head: PutMessage, element: BatchElement) -> bool:
+    """These clients make a new id for each send, so one that comes again is a repeat, whatever they were told."""
+    return head.producer_group.encode() == head.topic and b"\x02__BORNHOST\x01" in element.properties
 
 
 def _nobody_counts(repeats: int, stored: int) -> None:

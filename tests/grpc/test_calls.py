@@ -217,6 +217,13 @@ def test_a_message_that_cannot_be_taken_is_refused_with_its_code(client, said, c
     assert answer.status.message
 
 
+def test_a_send_that_is_repeated_after_its_answer_is_stored_once(client):
+    for message_id in "7787":
+        assert client.send("repeated", b"same", message_id * 34, born_host="laptop").status.code == Code.OK
+    _, found = client.receive("repeated", "g12", invisible_duration={"seconds": 10})
+    assert sorted(each.system_properties.message_id[0] for each in found) == ["7", "8"]
+
+
 def test_a_call_that_is_not_served_says_so(client):
     with pytest.raises(grpc.RpcError) as refused:
         client.channel.unary_unary("/apache.rocketmq.v2.MessagingService/SyncLiteSubscription")(b"", timeout=5)
