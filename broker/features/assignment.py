@@ -57,6 +57,8 @@ class AssignmentProcessor(Feature):
     async def query(self, request: Request) -> bytes:
         """Code 400. An empty list means "nothing for you", no list at all "keep what you have"."""
         body = QueryAssignmentRequest.from_json(request.command.body)
+        if "member" in request.ext and self._state.groups.get(body.consumerGroup) is not None:
+            self._members.asks(body.consumerGroup, body.clientId)
         queues = await self._queues(body.topic)
         mode, share = self._mode(body.topic, body.consumerGroup)
         chosen: Sequence[_Queue] | None = queues

@@ -236,4 +236,5 @@ class Housekeeping(Feature):
             if changed:
                 self._members.changed(changed)
             self._members.look_for_doubles()
+            self._members.expire_asking()
             await trio.sleep(SAMPLE_S)

@@ -5,6 +5,10 @@ sends change notices (40) and logs each group's member set on change, at most on
 leader joins its own live table with the logged sets for 35 s (clients heartbeat every 30 s) and then drops those that
 stayed silent: consumer lists stay whole through a failover, and no consumer takes queues that have an owner.
 
+A gRPC client is connected to one replica only. Where it shares queues with members that pull, it asks the leader for
+its share every few seconds, and counts as a member for 35 s from then: else the leaders of a topic's replica groups
+would have different lists, and some queues two readers, others none.
+
 A notice makes every member ask for the list, so n members that join one by one would cost n² notices and lists. The
 first change is told at once; what changes in the next moments, five milliseconds for each member, is told together.
 
@@ -149,6 +153,8 @@ class Members(Feature):
         self._goodbyes = goodbyes
         self._notify_changes = self._config.notify_ids_changed
         self._inherited: dict[str, set[str]] = {}
+        self._asking: dict[str, dict[str, float]] = {}
+        """Consumer group → members that asked for their share → until when that counts."""
         self._had_their_time = False
         """Drop inherited members that have not sent a heartbeat by now."""
         self._dirty: dict[str, None] = {}
@@ -165,11 +171,27 @@ class Members(Feature):
     # --- called by processors and by the connection's end, synchronously
 
     def consumer_ids(self, group: str) -> list[str]:
-        """The client ids of a consumer group, sorted: live ones, and inherited ones while they count."""
+        """The client ids of a consumer group, sorted: live ones, and those heard of while they count."""
         live = self._clients.consumer_group(group)
         ids = live.client_ids if live is not None else []
-        inherited = self._inherited.get(group)
-        return sorted({*ids, *inherited}) if inherited else list(ids)
+        others = {*self._inherited.get(group, ()), *self._asking.get(group, ())}
+        return sorted({*ids, *others}) if others else list(ids)
+
+    def asks(self, group: str, client_id: str) -> None:
+        """A member asks for its share, at whichever replica it is connected."""
+        known = client_id in self.consumer_ids(group)
+        self._asking.setdefault(group, {})[client_id] = trio.current_time() + INHERIT_S
+        if not known:
+            self.changed([group])
+
+    def expire_asking(self) -> None:
+        """Every now and then: drop those that ask no more."""
+        now = trio.current_time()
+        for group, asking in list(self._asking.items()):
+            if silent := [each for each, until in asking.items() if until <= now]:
+                self.changed([group], gone=silent)
+            if not asking:
+                del self._asking[group]
 
     def changed(self, groups: Iterable[str], *, gone: Iterable[str] = ()) -> None:
         """Membership or subscriptions of these consumer groups changed; `gone` are client ids that left.
@@ -181,6 +203,8 @@ class Members(Feature):
             self._dirty[group] = None
             if left and (inherited := self._inherited.get(group)) is not None:
                 inherited -= left
+            for client_id in left:
+                self._asking.get(group, {}).pop(client_id, None)
             self._warn_of_conflicts(group)
             if self._replicator.is_ready:
                 self._notify_soon(group)
@@ -189,7 +213,7 @@ class Members(Feature):
     def left(self, group: str, client_id: str, *, was_live: bool, passed_on: bool) -> None:
         """A consumer said goodbye to its group: `was_live` here, or to another replica, which passed it on."""
         self._goodbyes.heard(group, client_id, pass_on=not (passed_on or self._replicator.admitting))
-        if was_live or client_id in self._inherited.get(group, ()):
+        if was_live or client_id in self._inherited.get(group, ()) or client_id in self._asking.get(group, ()):
             self.changed([group], gone=[client_id])
 
     def _notify_soon(self, group: str) -> None:

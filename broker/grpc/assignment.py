@@ -69,7 +69,7 @@ class Assigning(Feature):
         if now < until:
             return known
         request = QueryAssignmentRequest(topic=topic, consumerGroup=group, clientId=client.id)
-        (answer,) = yield [Command(code=RequestCode.QUERY_ASSIGNMENT, body=request.to_json())]
+        (answer,) = yield [Command(code=RequestCode.QUERY_ASSIGNMENT, ext={"member": "1"}, body=request.to_json())]
         found = None
         if answer.code == ResponseCode.SUCCESS:
             found = QueryAssignmentResponse.from_json(answer.body).messageQueueAssignments

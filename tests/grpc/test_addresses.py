@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import asynccontextmanager
 from random import Random
 from types import SimpleNamespace
@@ -18,6 +19,8 @@ from tests.grpc.clients import consumer_of
 from trimq.client.client import open_client
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
+from trimq.wire.body.heartbeat import ConsumerData, HeartbeatData
+from trimq.wire.codes import RequestCode
 
 pytestmark = pytest.mark.trio
 NAMESRV = SimpleNamespace(address="10.0.0.9:9876")
@@ -154,3 +157,28 @@ async def test_a_decision_reaches_its_group_through_the_name_server_and_no_other
         assert unknown.status.message.startswith("nobody does not answer")
         [goodbye] = await given.ask("NotifyClientTermination", pb.NotifyClientTerminationRequest())
         assert goodbye.status.code == Code.OK
+
+
+async def test_the_leader_counts_a_member_that_is_connected_to_a_follower(autojump_clock):
+    async with served() as cluster:
+        leader, follower = (node.replica() for node in cluster.nodes[:2])
+        async with (
+            open_user(cluster.world, leader.address) as here,
+            open_user(cluster.world, follower.address) as there,
+        ):
+
+            async def members():
+                answer = await here.ask(RequestCode.GET_CONSUMER_LIST_BY_GROUP, {"consumerGroup": "g"})
+                return json.loads(answer.body)["consumerIdList"]
+
+            for queue in range(4):
+                await here.send("t", b"%d" % queue, queue=queue)
+            beat = HeartbeatData(clientID="pulls", consumerDataSet=[ConsumerData(groupName="g")])
+            for each in (here, there):
+                await each.ask(RequestCode.HEART_BEAT, body=beat.to_json())
+            async with consumer_of(cluster.world, follower, "grpc") as consumer:
+                _, found = await consumer.receive()
+                assert sorted(each.body for each in found) == [b"0", b"1"]
+                assert await members() == ["grpc", "pulls"]
+            await trio.sleep(50)
+            assert await members() == ["pulls"]
