@@ -62,7 +62,7 @@ ACCOUNT, TLS = ", with an account", ", with an account over TLS"
 
 
 @contextmanager
-def guarded(home: Path, monkeypatch: pytest.MonkeyPatch, how: str = ACCOUNT) -> Iterator[LocalCluster]:
+def guarded(home: Path, monkeypatch: pytest.MonkeyPatch, how: str = ACCOUNT, **more: str) -> Iterator[LocalCluster]:
     """A cluster with one account, for which the environment signs; over TLS nothing else is spoken."""
     monkeypatch.setenv("TRIMQ_USER", ADMIN["user"])
     monkeypatch.setenv("TRIMQ_SECRET", ADMIN["secret"])
@@ -87,7 +87,7 @@ def guarded(home: Path, monkeypatch: pytest.MonkeyPatch, how: str = ACCOUNT) -> 
             "tls.server.mode": "enforcing",
             "tls.client.trustCertPath": authority,
         }
-    with cluster_for_clients(home / "cluster", **settings) as cluster:
+    with cluster_for_clients(home / "cluster", **settings, **more) as cluster:
         yield cluster
 
 

@@ -20,6 +20,7 @@ from tests.interop.bench import Killer, bodies, cluster_for_clients, create_topi
 from tests.interop.chromium import NotToBeHad
 from tests.interop.foreign import GRPC, Foreign, Program
 from tests.interop.table import FAILED, PASSED, Row, record
+from tests.interop.test_accounts import ACCOUNT, guarded
 from trimq.cli import main
 
 MESSAGES = 2_500
@@ -28,6 +29,8 @@ KILLS = 3
 GROUPS = 16
 """Message groups of the FIFO messages."""
 KINDS = {"normal": "normal", "fifo": "FIFO", "delay": "delayed", "transaction": "transactions with check"}
+SIGNS = "rocketmq-client-nodejs (npm, gRPC)"
+"""One client does it all with an account."""
 SILENT_S = 120
 """A consumer that gets nothing for so long has missed the rest: what a killed node gave out is back in a minute."""
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
@@ -45,7 +48,7 @@ class Flow:
         """While the producer was sending."""
         home.mkdir()
         create_topic(namesrv, self.kind)
-        self._how = "push" if client.push and self.kind in ("normal", "fifo") else "simple"
+        self._how = "push" if self.kind in ("normal", "fifo") else "simple"
         self._consumer = self._start(self._how, f"{self.kind}-readers")
         self._consumer.until("started", 120)
 
@@ -91,7 +94,7 @@ class Flow:
         row = Row(
             client=self._client.name,
             version=self._client.version,
-            feature=f"{what} {KINDS[self.kind]}, leader kills",
+            feature=f"{what} {KINDS[self.kind]}, leader kills{ACCOUNT if self._client.name == SIGNS else ''}",
             result=FAILED if lost or twice or wrong else PASSED,
             messages=len(sent),
             kills=self.kills,
@@ -113,13 +116,19 @@ def _in_order(found: Iterable[str]) -> bool:
 
 
 @pytest.mark.parametrize("client", GRPC, ids=[each.name.split()[0] for each in GRPC])
-def test_each_kind_of_message_and_of_consumer_through_leader_kills(client: Foreign, tmp_path: Path) -> None:
+def test_each_kind_of_message_and_of_consumer_through_leader_kills(
+    client: Foreign, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     try:
         command = client.command()
     except NotToBeHad as error:
         pytest.skip(str(error))
     impatient = {"transactionTimeOut": "1000", "transactionCheckInterval": "2000"}
-    with cluster_for_clients(tmp_path / "cluster", groups=3, **impatient) as cluster, ExitStack() as stack:
+    if client.name == SIGNS:
+        started = guarded(tmp_path, monkeypatch, **impatient)
+    else:
+        started = cluster_for_clients(tmp_path / "cluster", groups=3, **impatient)
+    with started as cluster, ExitStack() as stack:
         namesrv, killer = cluster.namesrv_address, Killer(cluster)
         stack.callback(killer.returned)
         made = CliRunner().invoke(main, f"admin updateSubGroup -n {namesrv} -g fifo-readers -o true")
