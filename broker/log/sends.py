@@ -66,6 +66,7 @@ from broker.replication.base import Busy, NotLeader, Outcome, ReplyTo
 from broker.replication.base import EntryFate as Fate
 from broker.replication.resends import Suspect
 from trimq.errors import BadRequest
+from trimq.message import properties
 from trimq.message.batch import BatchElement, RunHead, iter_batch, pack_run
 from trimq.message.ids import offset_message_id
 from trimq.message.properties import MAX_BYTES
@@ -820,7 +821,8 @@ def _run_sizes(reqs: Sequence[PutMessage]) -> list[int]:
 
 def _came_by_grpc(head: PutMessage, element: BatchElement) -> bool:
     """These clients make a new id for each send, so one that comes again is a repeat, whatever they were told."""
-    return head.producer_group.encode() == head.topic and b"\x02__BORNHOST\x01" in element.properties
+    topic = properties.get(element.properties, b"REAL_TOPIC") or head.topic
+    return head.producer_group.encode() == topic and properties.get(element.properties, b"__BORNHOST") is not None
 
 
 def _nobody_counts(repeats: int, stored: int) -> None:

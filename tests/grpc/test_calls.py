@@ -222,6 +222,10 @@ def test_a_send_that_is_repeated_after_its_answer_is_stored_once(client):
         assert client.send("repeated", b"same", message_id * 34, born_host="laptop").status.code == Code.OK
     _, found = client.receive("repeated", "g12", invisible_duration={"seconds": 10})
     assert sorted(each.system_properties.message_id[0] for each in found) == ["7", "8"]
+    later = {"seconds": int(datetime.now(UTC).timestamp()) + 600}
+    for message_id, said in {"9": {"message_type": pb.TRANSACTION}, "A": {"delivery_timestamp": later}}.items():
+        first, again = (client.send("repeated", b"same", message_id * 34, born_host="laptop", **said) for _ in "12")
+        assert (first.status.code, first) == (Code.OK, again)
 
 
 def test_a_call_that_is_not_served_says_so(client):
