@@ -286,6 +286,7 @@ class Wiring:
                 late=replicator.late,
             ),
             lag=lag,
+            clients=replica.clients,
             holds=holds,
             members=members,
             access=access,

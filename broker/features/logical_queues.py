@@ -506,8 +506,7 @@ class LogicalQueues(Feature):
                 except LookupError:
                     raise Refused(ResponseCode.SYSTEM_BUSY, "these messages have just expired: pull again") from None
             offset, body = found.next_offset, b"".join(found.parts)
-            self._counters.get_messages += found.count
-            self._counters.get_bytes += len(body)
+            self._counters.gave(found.count, len(body), header.topic, header.consumer_group)
         ext = PullResponse(next_begin_offset=offset, min_offset=first, max_offset=end).to_ext()
         return Command(code=ResponseCode.SUCCESS, ext=ext, body=body)
 

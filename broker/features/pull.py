@@ -382,7 +382,7 @@ class PullProcessor(Feature):
         pull.scanned = found.next_offset
         if found.count:
             self._counters.get_requests_found += 1
-            self._counters.get_messages += found.count
+            self._counters.gave(found.count, sum(map(len, found.parts)), pull.topic, pull.group)
             self._commits.given(pull, found.next_offset)
             self._respond(pull, ResponseCode.SUCCESS, found.next_offset, parts=found.parts, remark="FOUND")
             return
@@ -468,5 +468,4 @@ class PullProcessor(Feature):
         head = encode_pull_head(
             pull.opaque, pull.serialize, code, next_offset, low, end, size, suggest=suggest, remark=remark
         )
-        self._counters.get_bytes += size
         pull.reply.send(b"".join((head, *parts)) if parts else head)

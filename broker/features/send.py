@@ -160,8 +160,7 @@ class SendProcessor(Feature):
                 return
             self._special(head, found)
         self._intake.sends.put(head, later(request, reply, ours=head.sequence is not None))
-        self._counters.put_messages += 1
-        self._counters.put_bytes += len(head.body)
+        self._counters.took(1, len(head.body), request.header.topic)
 
     def _special(self, head: PutMessage, found: dict[str, str]) -> None:
         """Half messages, delay levels, timers: by their properties."""
@@ -190,8 +189,7 @@ class SendProcessor(Feature):
         answer = later(request, reply, ours=head.sequence is not None)
         elements = self._intake.sends.plain_batch(head, request.body) or self._elements(request.body)
         self._intake.sends.put_elements(head, elements, answer)
-        self._counters.put_messages += len(elements)
-        self._counters.put_bytes += len(request.body)
+        self._counters.took(len(elements), len(request.body), request.header.topic)
 
     @staticmethod
     def _elements(body: bytes) -> Sequence[BatchElement]:
@@ -237,7 +235,8 @@ class SendProcessor(Feature):
             head.queue_id = 0
             head.properties = properties.without(head.properties, *properties.DELAYS)
             self._intake.ensure_topic(head.topic)
-            self._counters.dead_letters += 1
+            topic = properties.get(head.properties, b"RETRY_TOPIC") or header.topic.encode()
+            self._counters.add("dead_letters", 1, topic.decode(errors="replace"), group)
 
     @staticmethod
     def _check_name(topic: str) -> None:
@@ -325,8 +324,8 @@ class PlainSends(Feature):
         except NotLeader:
             return 0
         self._most = min(2 * self._most, _MOST) if taken else 1
-        self._counters.put_messages += taken
-        self._counters.put_bytes += run.body_bytes(0, taken)
+        for topic, count, size in run.by_topic(taken):
+            self._counters.took(count, size, topic.decode())
         return taken
 
 
@@ -370,8 +369,8 @@ class AtomicProcessor(Feature):
                 raise Busy("too many repeated messages are being looked up") from None
             return None
         self._intake.sends.put_atomic(messages, sequence, answer)
-        self._counters.put_messages += len(messages)
-        self._counters.put_bytes += len(request.body)
+        for message in messages:
+            self._counters.took(1, len(message.body), message.topic.decode())
         return None
 
     def _message(self, each: AtomicMessage, header: AtomicHeader, host: bytes) -> PutMessage:

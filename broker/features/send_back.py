@@ -115,7 +115,7 @@ class SendBackProcessor(Feature):
         message.queue_id = 0
         message.properties = properties.without(properties.format(found).encode(), *properties.DELAYS)
         self._intake.ensure_topic(message.topic)
-        self._counters.dead_letters += 1
+        self._counters.add("dead_letters", 1, found[properties.RETRY_TOPIC], group)
 
     def _retry(
         self, message: PutMessage, found: dict[str, str], header: SendBackHeader, queues: int, attempts: int

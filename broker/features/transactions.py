@@ -166,6 +166,10 @@ def shown(half: Record) -> bytes:
     )
 
 
+def _real_topic(half: Record) -> str:
+    return (properties.get(half.properties, b"REAL_TOPIC") or b"").decode()
+
+
 def _producer_group(record: Record) -> str:
     return (properties.get(record.properties, b"PGROUP") or b"").decode(errors="replace")
 
@@ -360,7 +364,7 @@ class TransactionProcessor(Feature):
         end = End(header.commit_or_rollback)
         half = await self._half(header)
         self._check(half, header)
-        self._access.require(request, PUB, (properties.get(half.properties, b"REAL_TOPIC") or b"").decode())
+        self._access.require(request, PUB, _real_topic(half))
         if header.from_transaction_check:
             self._checks.answered(header.producer_group, half)
         ended = self._intake.view.tables.transactions.ended.get(half.queue_offset)
@@ -432,7 +436,7 @@ class TransactionProcessor(Feature):
 
     def _rollback(self, half: Record, request: Request) -> None:
         self._intake.put_batch([], request.later(request.success()), ops=[HalfEnd(half.queue_offset, End.ROLLBACK)])
-        self._counters.transactions_rolled_back += 1
+        self._counters.add("transactions_rolled_back", 1, _real_topic(half))
 
     def _commit(self, half: Record, request: Request) -> None:
         message = committed(half)
@@ -449,7 +453,7 @@ class TransactionProcessor(Feature):
             request.later(),
             mark=lambda queue, queue_offset, position: HalfEnd(offset, End.COMMIT, queue, queue_offset, position),
         )
-        self._counters.transactions_committed += 1
+        self._counters.add("transactions_committed", 1, _real_topic(half))
 
     async def undecided(self, request: Request) -> bytes:
         """Code 9022: how many transactions are undecided, and the oldest of them."""

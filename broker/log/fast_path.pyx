@@ -756,12 +756,17 @@ cdef class Run:
         finally:
             PyMem_Free(frames)
 
-    def body_bytes(self, Py_ssize_t first, Py_ssize_t end):
-        self._check(first, end)
-        cdef Py_ssize_t number, size = 0
-        for number in range(first, end):
+    def by_topic(self, Py_ssize_t end):
+        """Topic, count and bytes of the bodies of the sends before `end`, for neighbours of one topic together."""
+        self._check(0, end)
+        cdef Py_ssize_t number, first = 0, size = 0
+        cdef list found = []
+        for number in range(end):
             size += self._sends[number].text.body_size
-        return size
+            if number + 1 == end or self._sends[number + 1].topic != self._sends[number].topic:
+                found.append((self.topics[self._sends[number].topic], number + 1 - first, size))
+                first, size = number + 1, 0
+        return found
 
     cdef int _check(self, Py_ssize_t first, Py_ssize_t end) except -1:
         if not 0 <= first <= end <= self.count:

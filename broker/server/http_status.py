@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import logging
 from base64 import b64decode
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import islice
@@ -24,7 +25,7 @@ from broker.auth.access import Access
 from broker.features.admin.broker import Parts, group_status
 from broker.histogram import Timings
 from broker.replication.base import Replicator
-from broker.server.metrics import Family, counted, gauge, histogram, text_lines
+from broker.server.metrics import LABELLED_MAX, Family, counted, gauge, histogram, text_lines
 from trimq.env import BROKEN, Network, Stream, TaskStatus
 from trimq.remoting.strangers import FirstBytes, sniff
 from trimq.remoting.tls import ServerTls
@@ -180,6 +181,7 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
         families = [
             *counted(parts.counters),
             *_of_replica(parts),
+            *_of_clients(parts),
             *_timings(parts.timings),
             *more(),
             *_of_others(replicator),
@@ -200,6 +202,7 @@ def _of_replica(parts: Parts) -> list[Family]:
     """Where it stands now."""
     status, members = parts.replicator.status(), parts.members
     free, total = parts.store.space
+    written, synced = parts.store.log.last.end, parts.store.log.durable.end
     return [
         gauge("trimq_term", "Rises with each election.", status.term),
         gauge("trimq_leader", "1 at the replica that leads and is ready.", int(status.ready)),
@@ -215,8 +218,48 @@ def _of_replica(parts: Parts) -> list[Family]:
         gauge("trimq_client_ids_doubled", "Client ids that two consumers use at once.", len(members.doubled)),
         gauge("rocketmq_broker_permission", "4 read and 2 write.", parts.config.permission),
         gauge("rocketmq_storage_size_bytes", "Used bytes of the store's file system.", total - free),
+        gauge("rocketmq_storage_flush_behind_bytes", "Written and not synced.", written - synced),
+        gauge(
+            "rocketmq_storage_dispatch_behind_bytes", "Written and not visible.", written - parts.store.dispatched_end
+        ),
         gauge("trimq_disk_free_bytes", "Free bytes of the store's file system.", free),
         gauge("trimq_disk_on_reserve", "1 while less than diskReserveBytes is free.", int(parts.store.on_reserve)),
+    ]
+
+
+def _of_clients(parts: Parts) -> list[Family]:
+    """Who is connected to this replica, and how many of their requests wait."""
+    clients = parts.clients
+    producers = Counter(
+        each.language.lower() for group in clients.producer_groups() for each in clients.producers(group)
+    )
+    consumers = Counter(
+        (name, each.language.lower())
+        for name, group in clients.consumer_groups().items()
+        for each in group.members.values()
+    )
+    return [
+        Family(
+            "rocketmq_producer_connections",
+            "gauge",
+            "Members of producer groups.",
+            [({"language": language}, count) for language, count in producers.most_common(LABELLED_MAX)],
+        ),
+        Family(
+            "rocketmq_consumer_connections",
+            "gauge",
+            "Members of consumer groups.",
+            [
+                ({"consumer_group": group, "language": language}, count)
+                for (group, language), count in consumers.most_common(LABELLED_MAX)
+            ],
+        ),
+        Family(
+            "rocketmq_processor_watermark",
+            "gauge",
+            "Requests that wait for a worker.",
+            [({"processor": lane.name}, lane.queued) for lane in parts.lanes.values()],
+        ),
     ]
 
 

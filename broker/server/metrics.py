@@ -9,15 +9,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from broker.histogram import Histogram
+from trimq.message.names import is_system_group, is_system_topic
 
-__all__ = ["SAMPLE_S", "Counters", "Family", "Rates", "counted", "gauge", "histogram", "text_lines"]
+__all__ = ["LABELLED_MAX", "SAMPLE_S", "Counters", "Family", "Rates", "counted", "gauge", "histogram", "text_lines"]
 
 
 SAMPLE_S = 10.0
+LABELLED_MAX = 2_000
+"""Series of one name that have a topic or a consumer group."""
+_LABELS_MAX = 512
+"""Characters of both names; a request may bring longer ones than can exist."""
 _ESCAPES = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 
 
@@ -53,6 +58,26 @@ class Counters:
     forwarded_in: int = 0
     replies: int = 0
     trimmed_messages: int = 0
+
+    by_topic: dict[str, dict[tuple[str, str], int]] = field(default_factory=dict)
+    """Counter → (topic, consumer group) → its share."""
+
+    def add(self, name: str, count: int, topic: str, group: str = "") -> None:
+        """Count what RocketMQ tells by topic, or by topic and consumer group. Once per request or run."""
+        setattr(self, name, getattr(self, name) + count)
+        shares, key = self.by_topic.setdefault(name, {}), (topic, group)
+        if key in shares:
+            shares[key] += count
+        elif len(shares) < LABELLED_MAX and len(topic) + len(group) <= _LABELS_MAX:
+            shares[key] = count
+
+    def took(self, count: int, size: int, topic: str) -> None:
+        self.add("put_messages", count, topic)
+        self.add("put_bytes", size, topic)
+
+    def gave(self, count: int, size: int, topic: str, group: str) -> None:
+        self.add("get_messages", count, topic, group)
+        self.add("get_bytes", size, topic, group)
 
     def snapshot(self) -> Counters:
         return replace(self)
@@ -98,11 +123,26 @@ class Rates:
 
 def counted(counters: Counters) -> list[Family]:
     """The counters for the metrics page. Names follow RocketMQ 5's where the meaning is the same."""
-    return [
-        Family(_NAMES.get(name, f"trimq_{name}_total"), "counter", text, [({}, getattr(counters, name))])
-        for name, text in _TOLD.items()
-    ]
+    told = [(_NAMES.get(name, f"trimq_{name}_total"), name) for name in _TOLD]
+    return [Family(shown, "counter", _TOLD[name], _series(counters, name)) for shown, name in (*told, *_ALSO)]
 
+
+def _series(counters: Counters, name: str) -> list[tuple[Mapping[str, str], float]]:
+    """The one without labels has what the others do not, so their sum is the counter."""
+    shares = counters.by_topic.get(name, {})
+    series: list[tuple[Mapping[str, str], float]] = [({}, getattr(counters, name) - sum(shares.values()))]
+    for (topic, group), count in shares.items():
+        labels = {"topic": topic, "is_system": str(is_system_topic(topic) or is_system_group(group)).lower()}
+        series.append(({**labels, "consumer_group": group} if group else labels, count))
+    return series
+
+
+_ALSO: Final = (
+    ("rocketmq_commit_messages_total", "transactions_committed"),
+    ("rocketmq_rollback_messages_total", "transactions_rolled_back"),
+    ("rocketmq_timer_dequeue_total", "timers_delivered"),
+)
+"""RocketMQ's names for counters that users' rules know by ours."""
 
 _NAMES: Final = {
     "put_messages": "rocketmq_messages_in_total",

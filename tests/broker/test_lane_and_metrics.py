@@ -75,9 +75,19 @@ def test_rates_are_over_the_newest_samples() -> None:
 
 def test_every_counter_is_told_and_explained() -> None:
     told = {family.name: family for family in counted(Counters(put_messages=7))}
-    assert len(told) == len(fields(Counters))
+    numbered = {each.name: number for number, each in enumerate(fields(Counters)) if each.type == "int"}
+    assert {family.samples[0][1] for family in counted(Counters(**numbered))} == set(numbered.values())
     assert told["rocketmq_messages_in_total"].samples == [({}, 7)]
     assert all(family.help for family in told.values())
+
+
+def test_series_by_topic_are_bounded_and_add_up() -> None:
+    counters = Counters()
+    for number in [*range(2_005), 0]:
+        counters.took(2, 10, f"t{number}")
+    (taken,) = [family.samples for family in counted(counters) if family.name == "rocketmq_messages_in_total"]
+    assert taken[:2] == [({}, 10), ({"topic": "t0", "is_system": "false"}, 4)]
+    assert (len(taken), sum(value for _, value in taken)) == (2_001, 2 * 2_006)
 
 
 def test_the_metrics_page_keeps_every_digit_and_labels_cannot_break_it() -> None:

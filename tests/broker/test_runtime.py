@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import random
+import re
 from dataclasses import replace
 
 import pytest
@@ -192,7 +193,21 @@ async def test_status_pages(autojump_clock: MockClock) -> None:
         assert status == 200
         assert b'"ready": true' in body
         assert b'"role": "leader"' in (await get("/health"))[1]
-        assert b"rocketmq_messages_in_total{" in (await get("/metrics"))[1]
+        await user.send("U", b"x")
+        async with trio.open_nursery() as nursery:
+            for topic in "TTUTU":
+                nursery.start_soon(user.send, topic, b"abc")
+        await user.heartbeat("one", "g", {"T": "*"})
+        await user.pull("T", 0, 0)
+        page = (await get("/metrics"))[1].decode()
+        for name, labels, value in (
+            ("messages_in_total", 'topic="T"', 4),
+            ("messages_in_total", 'topic="U"', 3),
+            ("throughput_in_total", 'topic="U"', 7),
+            ("messages_out_total", 'consumer_group="g",is_system="false",topic="T"', 4),
+            ("consumer_connections", 'consumer_group="g",language="python"', 1),
+        ):
+            assert re.findall(rf"rocketmq_{name}{{.*{labels}}} (\d+)", page) == [str(value)]
         assert (await get("/nothing"))[0] == 404
         assert (await get("/livez", "POST"))[0] == 405
         status_answer = await user.ask(RequestCode.GROUP_STATUS, {"group": "other"})

@@ -34,6 +34,7 @@ from broker.features.registration import create_system_topics, resized_template
 from broker.features.statistics import Statistics
 from broker.histogram import Timings
 from broker.log.admission import Intake
+from broker.metadata.clients import ClientTable
 from broker.metadata.ops import ConfigPut, Op, key_of
 from broker.metadata.settings import check_setting
 from broker.metadata.state import GroupState
@@ -97,6 +98,7 @@ class Parts:
     lag: ConsumerLag
     holds: HoldTable
     members: Members
+    clients: ClientTable
     access: Access
     schedule: ScheduleService
     lanes: Mapping[str, Lane]

@@ -412,6 +412,7 @@ class PopProcessor(Feature):
         if got.count:
             self.waits.release(wait)
             self._counters.pop_messages += got.count
+            self._counters.gave(got.count, sum(part.size for part in got.parts), wait.topic, wait.group)
             if got.rest and wait.pair in self.waits:
                 self.waking.run_soon(wait.pair)
 

@@ -219,7 +219,7 @@ class PopRevive(Feature):
             message.topic = names.dlq_topic(info.name).encode()
             found.setdefault(properties.RETRY_TOPIC, topic.removeprefix(pop_retry_topic("", info.name)))
             found.setdefault(properties.ORIGIN_MESSAGE_ID, offset_message_id(record.store_host, record.position))
-            self._counters.dead_letters += 1
+            self._counters.add("dead_letters", 1, found[properties.RETRY_TOPIC], info.name)
         elif not topic.startswith(names.RETRY_PREFIX):
             message.topic = pop_retry_topic(topic, info.name).encode()
         message.queue_id = 0
