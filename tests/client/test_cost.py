@@ -6,6 +6,9 @@ As `tests/bench/test_cost.py`: seconds differ on a shared machine, counts do not
 from __future__ import annotations
 
 import gc
+import subprocess
+import sys
+from pathlib import Path
 
 import anyio
 import pytest
@@ -38,6 +41,11 @@ def quick_cluster() -> Cluster:
 
 @BACKENDS
 def test_a_message_that_was_sent_leaves_nothing_to_collect(backend: str) -> None:
+    """In a process of its own: the collector also counts what brokers in threads of other tests leave."""
+    subprocess.run([sys.executable, "-m", "tests.client.test_cost", backend], check=True, cwd=Path(__file__).parents[2])
+
+
+def count_garbage(backend: str) -> None:
     async def body() -> None:
         async with client_of(quick_cluster()) as mq, mq.producer() as producer:
             await send_all(producer)
@@ -50,3 +58,7 @@ def test_a_message_that_was_sent_leaves_nothing_to_collect(backend: str) -> None
                 gc.enable()
 
     run(backend, body)
+
+
+if __name__ == "__main__":
+    count_garbage(sys.argv[1])
