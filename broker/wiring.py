@@ -24,8 +24,7 @@ from broker.auth.access import Access, look_ahead
 from broker.config import BrokerConfig, BrokerRole, FlushDiskType, Strategy
 from broker.features.admin.accounts import AccountAdmin
 from broker.features.admin.broker import BrokerAdmin, Inspection, Parts, Upkeep, own_version
-from broker.features.admin.clients import ClientAdmin
-from broker.features.admin.groups import GroupAdmin, OffsetAdmin
+from broker.features.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
 from broker.features.admin.moves import Moves
 from broker.features.admin.progress import ProgressAdmin
 from broker.features.admin.replication import MasterSlaveAdmin, ReplicationAdmin, TakeGroup

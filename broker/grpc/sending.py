@@ -1,7 +1,7 @@
 """SendMessage.
 
 A producer has no group here, so its topics stand for it: a transaction is checked with any producer that named the
-topic in its settings (`broker.grpc.clients`).
+topic in its settings (`broker.grpc.service`).
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 Every call becomes requests of the remoting protocol in its client's name, served by the same dispatcher: rights,
 limits, and the way to the leader are those of any request.
+
+Telemetry stream, heartbeats and goodbyes make gRPC clients members of their groups.
+A client says in its settings what it is. With that it is entered among the live clients like one of the other protocol,
+by the same heartbeat: so operators see it, a consumer group counts it, and transactions are checked with producers that
+named the message's topic.
+
+The broker's question whether a transaction is committed becomes a command on the stream. A producer without a stream
+cannot hear it, so it is no member meanwhile: questions that went nowhere would count towards giving up.
 """
 
 from __future__ import annotations
@@ -10,21 +18,121 @@ import hmac
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha1
 
-from broker.features.feature import ReplicaContext
+from broker.features.feature import Feature, ReplicaContext
 from broker.features.pop.choosing import PopWaits
-from broker.grpc.assignment import Assigning
-from broker.grpc.clients import Membership
-from broker.grpc.receiving import Receiving
+from broker.grpc.messages import received
+from broker.grpc.receiving import Assigning, Receiving
 from broker.grpc.renewal import Renewal
 from broker.grpc.sending import ACCEPTED, Sending
+from broker.metadata.groups import settings_of
 from trimq.grpc import rocketmq_pb2 as pb
-from trimq.grpc.calls import Client, Clients, Kind
-from trimq.grpc.decisions import Decisions
+from trimq.grpc.calls import Client, Clients, Exchange, Kind, Steps
+from trimq.grpc.decisions import Decisions, transaction_id
 from trimq.grpc.route import EVERY_TYPE, Routing
-from trimq.grpc.status import Code, Refusal
+from trimq.grpc.settings import answer
+from trimq.grpc.status import OK, Code, Refusal, status_of
+from trimq.message.record import unpack_record
+from trimq.wire.body.heartbeat import ConsumerData, HeartbeatData, ProducerData, SubscriptionData
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
+from trimq.wire.headers.client import UnregisterClientHeader
+from trimq.wire.headers.transaction import CheckTransactionHeader
 from trimq.wire.signature import Credentials
 
-__all__ = ["open_calls"]
+__all__ = ["Membership", "open_calls"]
+
+
+class Membership(Feature):
+    """Serves one replica (`calls.Telemetry`)."""
+
+    def said(self, client: Client, command: pb.TelemetryCommand) -> None:
+        """Settings are answered; what else clients say answers questions that nobody waits for."""
+        if not command.HasField("settings"):
+            return
+        settings = command.settings
+        assert client.telemetry is not None
+        if not settings.HasField("pub_sub"):
+            raise Refusal(Code.BAD_REQUEST, "settings name what the client publishes, or what it subscribes to")
+        client.data = settings
+        group = self._state.groups.get(settings.subscription.group.name)
+        wanted = settings_of(group.settings if group is not None else {})
+        client.telemetry.send(
+            answer(
+                settings,
+                ordered=wanted.consume_message_orderly,
+                attempts=wanted.retry_max_times + 1,
+                body_max=self._config.max_message_bytes,
+            ).SerializeToString()
+        )
+        client.tell([_heartbeat(client, settings, self._clock.wall_ms())])
+
+    def heartbeat(self, exchange: Exchange, request: pb.HeartbeatRequest) -> Steps:
+        settings = exchange.client.data
+        if settings is None:  # it was at another replica before, and will say its settings here in a moment
+            return pb.HeartbeatResponse(status=OK)
+        (beat,) = yield [_heartbeat(exchange.client, settings, self._clock.wall_ms())]
+        return pb.HeartbeatResponse(status=status_of(beat))
+
+    def goodbye(self, exchange: Exchange, request: pb.NotifyClientTerminationRequest) -> Steps:
+        client = exchange.client
+        leaving = _leave_topics(client)
+        if request.group.name:
+            leaving.append(_leave(UnregisterClientHeader(client_id=client.id, consumer_group=request.group.name)))
+        client.data = None
+        yield leaving
+        return pb.NotifyClientTerminationResponse(status=OK)
+
+    def asked(self, client: Client, request: Command) -> None:
+        """The broker's question to a client. What gRPC clients cannot answer is left: the asker hears nothing."""
+        if client.telemetry is None or request.code != RequestCode.CHECK_TRANSACTION_STATE:
+            return
+        header = CheckTransactionHeader.from_ext(request.ext)
+        half = unpack_record(request.body)
+        command = pb.RecoverOrphanedTransactionCommand(
+            message=received(half, half.topic.decode()),
+            transaction_id=transaction_id(header.bname, header.tran_state_table_offset, header.commit_log_offset),
+        )
+        client.telemetry.send(pb.TelemetryCommand(recover_orphaned_transaction_command=command).SerializeToString())
+
+    def left(self, client: Client) -> None:
+        """A consumer stays a member until its connection ends, or its heartbeats stop."""
+        if not client.closed and (leaving := _leave_topics(client)):
+            client.data = None
+            client.tell(leaving)
+
+
+def _leave_topics(client: Client) -> list[Command]:
+    topics = client.data.publishing.topics if client.data is not None else ()
+    return [_leave(UnregisterClientHeader(client_id=client.id, producer_group=topic.name)) for topic in topics]
+
+
+def _leave(header: UnregisterClientHeader) -> Command:
+    return Command(code=RequestCode.UNREGISTER_CLIENT, ext=header.to_ext())
+
+
+def _heartbeat(client: Client, settings: pb.Settings, version: int) -> Command:
+    consumers, producers = [], []
+    if settings.HasField("subscription"):
+        said = settings.subscription
+        consumers.append(
+            ConsumerData(
+                groupName=said.group.name,
+                consumeType="CONSUME_POP",
+                subscriptionDataSet=[
+                    SubscriptionData.of(
+                        each.topic.name,
+                        each.expression.expression or "*",
+                        version,
+                        "SQL92" if each.expression.type == pb.SQL else "TAG",
+                    )
+                    for each in said.subscriptions
+                ],
+            )
+        )
+    else:
+        producers = [ProducerData(groupName=topic.name) for topic in settings.publishing.topics]
+    beat = HeartbeatData(clientID=client.id, consumerDataSet=consumers, producerDataSet=producers)
+    return Command(code=RequestCode.HEART_BEAT, body=beat.to_json())
 
 
 def open_calls(

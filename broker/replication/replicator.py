@@ -5,7 +5,7 @@ is in objects of their own, one per replica. `RaftReplicator` says what others s
 the group:
 
 - `raft_events` is the group's host: what is done in the turns of the group's loop, and read barriers.
-- `leadership` is a term from elected to ready, and tells who leads; `acks` tells the fate of entries.
+- `leadership` is a term from elected to ready, and tells who leads.
 - `member_changes` and `master_slave.promotion` make the membership entries that an operator asked for; the first also
   hands leadership over.
 - `storage`, `repair` and `master_slave.suspect_log` care for the store. Damage in the log stops the core (no votes,

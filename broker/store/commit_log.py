@@ -51,11 +51,11 @@ from broker.store.segment import (
     SIDE_DIR,
     Segment,
     SegmentHeader,
+    TermTable,
     pack_side,
     segment_path,
     side_path,
 )
-from broker.store.term_table import TermTable
 
 __all__ = ["CommitLog", "LogFault", "LogVerdict", "SegmentInfo", "open_commit_log"]
 

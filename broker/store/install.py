@@ -38,9 +38,16 @@ from broker.store.errors import LogUnusable, StoreError, StoreRefused
 from broker.store.fs import File, FileSystem, file_size, read_whole, write_whole
 from broker.store.marks import open_marks
 from broker.store.recovery import walk
-from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, SIDE_DIR, SegmentHeader, segment_base, segment_path
+from broker.store.segment import (
+    HEADER_BLOCK_BYTES,
+    LOG_DIR,
+    SIDE_DIR,
+    SegmentHeader,
+    TermTable,
+    segment_base,
+    segment_path,
+)
 from broker.store.snapshot import META_DIR, Snapshot
-from broker.store.term_table import TermTable
 
 __all__ = ["Export", "ExportFile", "ExportSource", "Staging", "finish_install", "open_export"]
 

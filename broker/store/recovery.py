@@ -59,12 +59,12 @@ from broker.store.segment import (
     LOG_DIR,
     Segment,
     SegmentHeader,
+    TermTable,
     segment_base,
     segment_path,
     side_path,
     unpack_side,
 )
-from broker.store.term_table import TermTable
 
 __all__ = ["Bad", "Beyond", "Damage", "LogVerdict", "Recovered", "Walk", "classify", "look_beyond", "recover", "walk"]
 

@@ -11,7 +11,7 @@ import trio
 
 import trimq
 from tests.backup.test_backup import fill, run
-from trimq.backup import copying
+from trimq.backup import restore
 from trimq.backup.mirror import Mirror, Track
 from trimq.message.record import unpack_records
 
@@ -97,9 +97,9 @@ def test_a_copy_that_got_no_answer_says_that_it_can_go_on(old: str, fresh: Names
             queue = (await mq.send(topic, b"x")).queue
             records = unpack_records((await reader.read_stored(queue, 0, max=1, wait=10)).body)
             with pytest.raises(trimq.errors.SendUnknown, match="it goes on where it stopped"):
-                await copying.Copy(producer, trimq.Queue(topic, "gone", 0)).put(records)
+                await restore.Copy(producer, trimq.Queue(topic, "gone", 0)).put(records)
 
-    with patch.object(copying, "PATIENCE_S", 0.2):
+    with patch.object(restore, "PATIENCE_S", 0.2):
         trio.run(main)
 
 

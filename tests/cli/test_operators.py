@@ -19,8 +19,8 @@ from tests.broker.support import World, open_local
 from tests.broker.test_registration import NAMESRV, name_server
 from trimq.cli.admin import command as admin
 from trimq.cli.admin.broker import replication
+from trimq.cli.admin.consumer import Traffic, traffic
 from trimq.cli.admin.session import Session
-from trimq.cli.admin.traffic import Traffic, traffic
 from trimq.remoting.client import open_remoting_client
 
 Names = Callable[[str], str]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trimq.console.election import Lane, spans
+from trimq.console.sampler import Lane, spans
 from trimq.wire.body.group import ReplicaStatus, RoleChange
 
 

@@ -16,8 +16,7 @@ from enum import Enum
 from pathlib import Path
 from typing import Any
 
-from broker.config import BrokerConfig
-from broker.config_known import NO_EFFECT, REFUSED
+from broker.config import NO_EFFECT, REFUSED, BrokerConfig
 from broker.metadata.settings import ALLOWED
 from namesrv import config as namesrv
 from trimq.typed_values import Parser

@@ -25,7 +25,7 @@ from raft.core.types import KIND_MEMBERSHIP
 
 if TYPE_CHECKING:
     from broker.replica import Replica
-    from trimq.sim.disk import SimDisk
+    from trimq.sim.cluster import SimDisk
 
 __all__ = ["Oracle", "SafetyViolation", "observed"]
 

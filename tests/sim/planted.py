@@ -32,9 +32,9 @@ from broker.log.terms import Terms
 from broker.metadata import producers
 from broker.metadata.offsets import Offsets
 from broker.metadata.producers import Producers
-from broker.replication.acks import Settling
 from broker.replication.base import EntryFate as Fate
 from broker.replication.base import Outcome, Replies
+from broker.replication.raft_events import Settling
 from broker.store.commit_log import CommitLog
 from broker.store.dispatch import Dispatcher
 from broker.store.fs_memory import _MemoryFile

@@ -11,9 +11,8 @@ from broker.replication.replicator import RaftReplicator
 from raft.core import Role, VoteReply
 from tests.sim.oracle import Oracle
 from tests.sim.plan import Plan
-from trimq.sim.cluster import CLIENT_IP, NAMESRV, SimClock, SimNode, SimSettings, Simulation
+from trimq.sim.cluster import CLIENT_IP, NAMESRV, SimClock, SimDisk, SimNode, SimSettings, Simulation
 from trimq.sim.deterministic import Trace, VirtualClock
-from trimq.sim.disk import SimDisk
 
 __all__ = ["CLIENT_IP", "NAMESRV", "SimClock", "SimNode", "World"]
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.store.term_table import TermStart, TermTable
+from broker.store.segment import TermStart, TermTable
 
 
 def table(terms: list[int], base_index: int = 0, base_term: int = 0) -> TermTable:

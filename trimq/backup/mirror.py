@@ -24,8 +24,7 @@ import msgspec
 
 import trimq
 from trimq.backup.cluster import Broker, Span, define, look, restrict, set_offsets, spans
-from trimq.backup.copying import OPTIONS, Copy, ids_from, unique_id
-from trimq.backup.restore import pair
+from trimq.backup.restore import OPTIONS, Copy, ids_from, pair, unique_id
 from trimq.backup.waiting import Waiting
 from trimq.client.producer import Producer, open_producer
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError

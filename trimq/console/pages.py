@@ -18,10 +18,9 @@ import trio
 from msgspec import to_builtins
 
 from trimq.cli.admin.broker import read_config
-from trimq.cli.admin.consumer import progress_at
+from trimq.cli.admin.consumer import counted, progress_at
 from trimq.cli.admin.session import in_parallel
 from trimq.cli.admin.topic import queue_offsets, readers_of
-from trimq.cli.admin.traffic import counted
 from trimq.client.model import Queue, Received
 from trimq.console.desk import Desk
 from trimq.console.feeds import Arguments

@@ -16,8 +16,7 @@ from broker.auth.access import Access
 from broker.auth.rights import LOGIN, LOOK, SEE_TOPIC, see_group
 from broker.features.admin.accounts import AccountAdmin
 from broker.features.admin.broker import BrokerAdmin, Inspection, Upkeep
-from broker.features.admin.clients import ClientAdmin
-from broker.features.admin.groups import GroupAdmin, OffsetAdmin
+from broker.features.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
 from broker.features.admin.moves import Moves
 from broker.features.admin.progress import ProgressAdmin
 from broker.features.admin.replication import MasterSlaveAdmin, ReplicationAdmin

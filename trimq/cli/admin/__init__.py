@@ -68,8 +68,8 @@ command = _Admin(
         "cleanUnusedTopic": Entry(
             "trimq.cli.admin.broker:clean_topics", "For RocketMQ's brokers: deleted topics' files."
         ),
-        "statsAll": Entry("trimq.cli.admin.traffic:stats_all", "What came and went, by topic and consumer group."),
-        "brokerConsumeStats": Entry("trimq.cli.admin.traffic:broker_consume_stats", "Consumer groups that are late."),
+        "statsAll": Entry("trimq.cli.admin.consumer:stats_all", "What came and went, by topic and consumer group."),
+        "brokerConsumeStats": Entry("trimq.cli.admin.consumer:broker_consume_stats", "Consumer groups that are late."),
         "consumerProgress": Entry("trimq.cli.admin.consumer:consumer_progress", "How far consumer groups are behind."),
         "consumerConnection": Entry(
             "trimq.cli.admin.connections:consumer_connection", "Connected members of a consumer group."
