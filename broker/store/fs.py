@@ -125,7 +125,7 @@ class FileSystem(Protocol):
         ...
 
     async def space(self) -> tuple[int, int]:
-        """Free and total bytes."""
+        """Free and total bytes. What the file system keeps back is in neither, so the used share is that of `df`."""
         ...
 
 
@@ -492,7 +492,7 @@ class RealFileSystem:
 
     async def space(self) -> tuple[int, int]:
         stat = await self._in_thread(lambda: os.statvfs(self.root))
-        return stat.f_bavail * stat.f_frsize, stat.f_blocks * stat.f_frsize
+        return stat.f_bavail * stat.f_frsize, (stat.f_blocks - stat.f_bfree + stat.f_bavail) * stat.f_frsize
 
     async def offload(self, work: Callable[[], T]) -> T:
         return await trio.to_thread.run_sync(work, limiter=self._limiter)

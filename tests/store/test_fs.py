@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -259,3 +260,10 @@ async def test_a_begun_write_that_fails_is_final_for_the_file(
         with pytest.raises(OSError, match="final"):
             file.begin_write(0, [b"abc"], note)
         assert len(ended) == 1
+
+
+@pytest.mark.trio
+async def test_what_a_file_system_keeps_back_is_not_used_room(tmp_path, monkeypatch):
+    """Of 100 blocks 10 are used and 80 kept back: retention must not take the disk for nine tenths full."""
+    monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((512, 512, 100, 90, 10, 0, 0, 0, 0, 255)))
+    assert await RealFileSystem(tmp_path).space() == (10 * 512, 20 * 512)
