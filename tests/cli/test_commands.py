@@ -15,6 +15,7 @@ import trio
 from click.testing import CliRunner
 
 from trimq.cli import main
+from trimq.cli.admin import command as admin
 from trimq.cli.admin.dlq import _content
 from trimq.cli.output import print_table, progress, run_async
 from trimq.errors import NoRoute
@@ -218,3 +219,11 @@ def test_a_table_fits_the_terminal_and_its_ids_stay_whole(width: int, monkeypatc
 def test_a_shell_completes_commands() -> None:
     asked = {"_TRIMQ_COMPLETE": "bash_complete", "COMP_WORDS": "trimq admin purge", "COMP_CWORD": "2"}
     assert CliRunner().invoke(main, env=asked).stdout == "plain,purgeTopic\n"
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [("T -o", "-t T -o"), ("-o true -t T", "-o -t T"), ("T -o false", "-t T"), ("-t -o -o false", "-t -o")],
+)
+def test_flags_may_have_a_value_as_in_mqadmin(typed, meant):
+    assert admin.resolve_command(click.Context(admin), ["updateTopic", *typed.split()])[2] == meant.split()

@@ -35,7 +35,25 @@ def _with_options(ctx: click.Context, found: click.Command | None, words: list[s
     wanted = wanted or [each for each in found.params if each.name in ("group", "topic")]
     flags = [each.opts[0] for each in wanted if not {word.partition("=")[0] for word in words} & set(each.opts)]
     pairs = list(zip(flags, takewhile(lambda word: not word.startswith("-"), words), strict=False))
-    return [word for pair in pairs for word in pair] + words[len(pairs) :]
+    return [word for pair in pairs for word in pair] + _with_bare_flags(found, words[len(pairs) :])
+
+
+def _with_bare_flags(found: click.Command, words: list[str]) -> list[str]:
+    """mqadmin's flags have a value: `-o true` is `-o`, and `-o false` is nothing."""
+    if any(isinstance(each, click.Argument) for each in found.params):
+        return words  # "true" may be its argument
+    is_flag = {name: each.is_flag for each in found.params if isinstance(each, click.Option) for name in each.opts}
+    kept: list[str] = []
+    left = words[::-1]
+    while left:
+        kept.append(word := left.pop())
+        if word not in is_flag or not left:
+            continue
+        if not is_flag[word]:
+            kept.append(left.pop())  # a value, whatever it looks like
+        elif left[-1] in ("true", "false") and left.pop() == "false":
+            kept.pop()
+    return kept
 
 
 command = _Admin(

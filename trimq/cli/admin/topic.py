@@ -156,9 +156,7 @@ def _perm(perm: int) -> str:
 @click.option("-r", "--read-queues", type=click.IntRange(1, 65535), default=8, show_default=True)
 @click.option("-w", "--write-queues", type=click.IntRange(1, 65535), default=8, show_default=True)
 @click.option("-p", "--perm", type=click.Choice(["2", "4", "6"]), default="6", help="2 write, 4 read, 6 both.")
-@click.option(
-    "-o", "--order", type=bool, is_flag=False, flag_value=True, default=False, help="Mark it as an ordered topic."
-)
+@click.option("-o", "--order", is_flag=True, help="Mark it as an ordered topic.")
 @click.option("-a", "--attributes", default="", metavar="+NAME=VALUE,-NAME", help="Attributes to set and to remove.")
 @click.option("--hide-unread", is_flag=True, help="Take queues away although they hold unread messages.")
 @json_option
