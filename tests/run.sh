@@ -45,7 +45,8 @@ case "$mode" in
     for each in $status $status_of_others; do
       [ $each = 0 ] || { [ $each = 5 ] && [ $# -gt 0 ]; } || exit $each    # 5: the arguments left it nothing to run
     done
-    [ $# -gt 0 ] || check tests/lowest.sh ;;
+    [ $# -gt 0 ] || check tests/lowest.sh
+    [ $# -gt 0 ] || check tests/newest.sh ;;
   interop)
     [ $# -gt 0 ] || python -m tests.interop.table --clear
     status=0
