@@ -13,7 +13,7 @@ PAGE = re.compile(r"\b(docs/[\w/-]+\.md)(?:, section (\d+))?")
 
 
 def test_files_that_are_named_exist() -> None:
-    names = {path.name for path in SOURCES}
+    names = {path.name for path in (*SOURCES, *(ROOT / "deploy").glob("*.py"))}
     missing = {
         f"{source.relative_to(ROOT)}: {name}"
         for source in SOURCES

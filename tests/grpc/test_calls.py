@@ -90,7 +90,7 @@ def test_a_packed_body_is_delivered_unpacked_and_one_that_only_says_so_as_it_cam
         trimq.blocking.connect(broker.namesrv) as mq,
         mq.subscribe("packed", group="g13", start=trimq.Start.FIRST) as consumer,
     ):
-        assert any(message.body == b"a" * 5_000 for message in itertools.islice(consumer, 2))
+        assert {message.body for message in itertools.islice(consumer, 3)} == set(found)
 
 
 def test_messages_of_one_group_are_in_one_queue_in_order(client):

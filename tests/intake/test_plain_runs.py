@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Callable, Iterator, Sequence
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -71,8 +72,9 @@ class Server:
         self.said: list[str] = []
         """What was refused."""
         intake, clock = self.replica.intake, self.replica.clock
+        roomy = SimpleNamespace(closed_to_producers=False)
         served = ReplicaContext(
-            self.config, self.replica.state, store=None, intake=intake, replicator=None, clients=ClientTable(),
+            self.config, self.replica.state, store=roomy, intake=intake, replicator=None, clients=ClientTable(),
             clock=clock, counters=self.counters, access=Access({}),
         )  # fmt: skip
         self._single = SendProcessor(served, Placing(served, Wheel(3_600_000)), lambda *_: None)

@@ -72,7 +72,7 @@ def test_a_malformed_snapshot_is_refused(data: bytes) -> None:
 
 def test_a_newer_snapshot_is_refused_by_name() -> None:
     with pytest.raises(ops.NewerVersion):
-        fresh().restore(cbor2.dumps({"format": 3}))
+        fresh().restore(cbor2.dumps({"format": 1_000}))
 
 
 def test_listeners_hear_of_changes_when_the_entry_is_applied() -> None:

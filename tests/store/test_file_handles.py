@@ -126,18 +126,20 @@ async def test_a_closed_file_has_written_all_that_was_begun_and_leaves_nothing(
             await file.aclose()
     assert ended == [None] * 12
     assert (tmp_path / "a").read_bytes() == b"".join(b"%d" % at * (1 << 20) for at in range(4))
-    assert _held() == before
+    with trio.fail_after(30):
+        while _held() - before:  # noqa: ASYNC110  (the kernel lists a thread for a moment after it was joined)
+            await trio.sleep(0.01)
 
 
 def _not_cached(*_: object) -> int:
     raise BlockingIOError
 
 
-def _held() -> tuple[int, int]:
+def _held() -> set[str | int]:
     """Descriptors and threads of this process. Trio's threads come and go, whenever a call meets no idle one."""
     tasks = {int(task) for task in os.listdir("/proc/self/task")}
     others = {each.native_id for each in threading.enumerate() if not each.name.startswith("disk ")}
-    return len(os.listdir("/proc/self/fd")), len(tasks - others)
+    return {*os.listdir("/proc/self/fd"), *(tasks - others)}
 
 
 @pytest.mark.trio
