@@ -31,7 +31,7 @@ def _with_options(ctx: click.Context, found: click.Command | None, words: list[s
         return words
     if isinstance(found, click.Group):
         return [words[0], *_with_options(ctx, found.get_command(ctx, words[0]), words[1:])]
-    wanted = [each for each in found.params if each.required]
+    wanted = [each for each in found.params if each.required and isinstance(each, click.Option)]
     wanted = wanted or [each for each in found.params if each.name in ("group", "topic")]
     flags = [each.opts[0] for each in wanted if not {word.partition("=")[0] for word in words} & set(each.opts)]
     pairs = list(zip(flags, takewhile(lambda word: not word.startswith("-"), words), strict=False))
