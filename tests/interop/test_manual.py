@@ -146,16 +146,26 @@ def test_three_nodes_are_started_watched_upgraded_and_restored(machine: Machine)
     nodes[0] = machine.start(start.replace("/opt", str(home)))
     machine.until(after, all_well)
 
+    nodes[1].terminate()
+    nodes[1].wait()
+    machine.run("cp -a broker-a-n1 backup")
+    nodes[1] = machine.start(broker.replace("n0", "n1"))
+    machine.until(after, all_well)
+    machine.run("trimq send orders table")
+
     for node in nodes:  # n0 is gone for good, and n1 comes from a backup
         node.terminate()
         node.wait()
-    machine.run("mv broker-a-n1 backup", "cp -a backup broker-a-n1")
+    machine.run("rm -r broker-a-n1", "cp -a backup broker-a-n1")
     for node in ("n1", "n2"):
         machine.start(broker.replace("n0", node))
     machine.until(before, "suspect")
-    machine.run(*TRUST.lines)
+    ask, accept = TRUST.lines
+    assert machine.start(ask).wait() == 1
+    machine.run(accept)
     machine.until("trimq send orders chair", "stored")
-    assert "lamp" in machine.run("trimq consume orders --no-follow")
+    read = machine.run("trimq consume orders --no-follow")
+    assert all(word in read for word in ("lamp", "table", "chair"))
 
 
 def test_a_cluster_gets_tls_and_accounts(machine: Machine) -> None:
