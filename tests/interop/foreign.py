@@ -54,6 +54,10 @@ class Foreign:
     """What is known about how it sends."""
     tls: bool = False
     """Whether it can speak TLS."""
+    push: bool = True
+    """Whether it has a push consumer."""
+    one_stream: bool = False
+    """Whether it keeps a stream only to the address that it was given."""
     deaf: str = ""
     """Why its producer hears no checks of transactions after a failover."""
 
@@ -153,6 +157,16 @@ def _go(module: str) -> list[str]:
     return [str(driver)]
 
 
+def _rust() -> list[str]:
+    if not shutil.which("cargo") or not shutil.which("protoc"):
+        raise NotToBeHad("there is no Cargo with protoc on this machine")
+    build = ["cargo", "build", "--quiet", "--target-dir", str(HOME / "rust")]
+    done = subprocess.run(build, cwd=HERE / "rust", capture_output=True, text=True)
+    if done.returncode:
+        raise NotToBeHad(f"cargo build: {done.stderr.strip()[-300:]}")
+    return [str(HOME / "rust" / "debug" / "driver")]
+
+
 def _node(driver: str) -> list[str]:
     home = HOME / f"ali-ons-{NODE_VERSION}-rocketmq-client-nodejs-{NODE_GRPC_VERSION}"
     node = shutil.which("node")
@@ -199,7 +213,12 @@ def _python(requirement: str, driver: str = "cpp_client.py") -> Callable[[], lis
 
 
 GRPC = [
-    Foreign("rocketmq-python-client (PyPI, gRPC)", "5.1.2", _python("rocketmq-python-client==5.1.2", "grpc_client.py")),
+    Foreign(
+        "rocketmq-python-client (PyPI, gRPC)",
+        "5.1.2",
+        _python("rocketmq-python-client==5.1.2", "grpc_client.py"),
+        deaf="it notices a lost stream after up to 5 minutes",
+    ),
     Foreign("rocketmq-client-java (Java, gRPC)", JAVA_GRPC_VERSION, _java),
     Foreign("rocketmq-client-nodejs (npm, gRPC)", NODE_GRPC_VERSION, partial(_node, "grpc.js")),
     Foreign(
@@ -208,11 +227,12 @@ GRPC = [
         partial(_go, "go/grpc"),
         deaf="it opens a lost stream again after up to 5 minutes",
     ),
+    Foreign("rocketmq (Rust, gRPC)", "5.0.0", _rust, push=False, one_stream=True),
 ]
 CLIENTS = [
     Foreign("rocketmq-client-go (Go)", "2.1.3-0.20251226070945", partial(_go, "go"), tls=True),
     Foreign("ali-ons (npm)", NODE_VERSION, partial(_node, "driver.js"), "sends no unique id"),
     Foreign("rocketmq (PyPI, C++)", "0.4.4", _python("rocketmq==0.4.4")),
     Foreign("rocketmq-python-cvs (PyPI, C++)", "2.1.0.3", _python("rocketmq-python-cvs==2.1.0.3")),
-    *GRPC,
+    *(each for each in GRPC if each.push),
 ]

@@ -48,12 +48,12 @@ class Flow:
         """While the producer was sending."""
         home.mkdir()
         create_topic(namesrv, self.kind)
-        self._how = "push" if self.kind in ("normal", "fifo") else "simple"
+        self._how = "push" if client.push and self.kind in ("normal", "fifo") else "simple"
         self._consumer = self._start(self._how, f"{self.kind}-readers")
         self._consumer.until("started", 120)
 
-    def _start(self, what: str, *rest: object) -> Program:
-        program = Program(self._command, self._home, what, self._namesrv, self.kind, *rest)
+    def _start(self, what: str, *rest: object, at: str = "") -> Program:
+        program = Program(self._command, self._home, what, at or self._namesrv, self.kind, *rest)
         return self._stack.enter_context(closing(program))
 
     def send(self) -> None:
@@ -61,8 +61,12 @@ class Flow:
         self.producer.allow(100)
         self.producer.until("sent", 120)
 
-    def wait_sent(self) -> None:
+    def wait_sent(self, brokers: list[str]) -> None:
         self._failed = set(self.producer.until("done", 200)["failed"])
+        if self.kind == "transaction" and self._client.one_stream:
+            for address in brokers:
+                self._start("send", 0, self.kind, at=address)
+            self._notes.append("it hears no checks by way of a name server, so a producer at each broker answered them")
         if self.kind == "transaction" and self._client.deaf:
             self._start("send", 0, self.kind)
             self._notes.append(f"{self._client.deaf}, so a second producer answered the last checks")
@@ -146,6 +150,6 @@ def test_each_kind_of_message_and_of_consumer_through_leader_kills(
                 flow.kills += flow.producer.sent < MESSAGES
             killer.healed()
         for flow in flows:
-            flow.wait_sent()
+            flow.wait_sent([cluster.client_address(cluster.nodes[0], group) for group in cluster.groups])
         rows = [row for flow in flows for row in flow.judge()]
     assert not [row for row in rows if row.result != PASSED]
