@@ -58,13 +58,14 @@ class Mending:
     ) -> None:
         """`serves`: what this log holds may be given to others."""
         self._group = group
+        self._serves = serves
         self._storage = storage
         self._hard = hard
         self._store = store
         self._labels = {"group": group.settings.group, "node": group.node_id}
         self._desk = RepairDesk(storage, lambda: commit() if serves() else 0, group.send_bulk)
         self._repairer = Repairer(storage, lambda: group.members.connected_ids, group.send_bulk)
-        self._source = InstallSource(lambda: open_exported_files(store, serves), group.send_bulk)
+        self._source = InstallSource(lambda: open_exported_files(store, self._gives), group.send_bulk)
         self._installer = Installer(StagedFiles(store.fs), group.send_bulk, self._wants, self._prepare_switch, token)
         self._wake = Signal()
         self._next_offer = 0.0
@@ -85,6 +86,13 @@ class Mending:
                     await self._install()
                 elif self._installer.offered.is_set():
                     await self._take_offer()
+
+    def _gives(self) -> bool:
+        """An elected leader gives its files as it gives entries: its first commit may need the replica that asks."""
+        core = self._group.core
+        return self._serves() or (
+            core is not None and core.role is CoreRole.LEADER and core.rules.keeps_committed(core)
+        )
 
     def replace_log(self) -> None:
         """Give up this log, whole as it is, for a peer's."""

@@ -166,3 +166,21 @@ async def test_writes_go_on_while_a_replica_is_installed(autojump_clock: MockClo
         await c.settled("g", 20)
         assert applied(victim.replicas["g"]) == applied(leader)
         assert applied(leader)[-1] == b"live-299"
+
+
+async def test_a_new_leader_installs_the_follower_that_it_needs_for_its_first_commit(autojump_clock: MockClock) -> None:
+    async with cluster() as c:
+        c.reopens = True
+        leader = await c.ready("g")
+        await fill(leader, 10)
+        await c.settled("g")
+        victim, other = followers(c, leader)
+        (lost,) = [machine for machine in c.machines.values() if machine not in (victim, other)]
+        await behind(c, victim, leader)
+        for machine in (lost, other):
+            await machine.kill()
+        for machine in (other, victim):
+            await machine.start()
+        await c.until(lambda: "g" in victim.replicas and victim.replicas["g"].store.log.first_index > 1, 20)
+        await put_all(await c.ready("g"), [b"after"])
+        await c.until(lambda: "g" in victim.replicas and len(applied(victim.replicas["g"])) == 71, 20)
