@@ -320,8 +320,8 @@ class RaftCore:
         for message in released:
             if message.to == self.id:
                 self.step(message, now_ms)
-            else:
-                self._send(message)
+            elif not (type(message) is AppendReply and message.term < self.term and message.match > self.log.durable):
+                self._send(message)  # but no acknowledgement of entries that a later leader has replaced meanwhile
         if self.role == Role.LEADER:
             self._count()
         else:

@@ -303,3 +303,12 @@ def test_a_run_of_entries_is_cut_by_bytes_but_never_empty() -> None:
     assert log.fit(at(10), 1_000).index == 20
     assert log.fit(at(10), 1 << 30).index == 50
     assert log.fit(at(49), 1).index == 50
+
+
+def test_an_acknowledgement_does_not_leave_after_its_entries_were_replaced() -> None:
+    b = follower(seal_terms([1]))
+    append(b, 2, seal_terms([1, 2]), 1, sender="a")
+    append(b, 3, seal_terms([1, 3]), 1, sender="c")
+    while b.disk.queue:
+        b.finish()
+    assert acks(b.cluster) == [(3, 2)]
