@@ -31,8 +31,9 @@ def _with_options(ctx: click.Context, found: click.Command | None, words: list[s
         return words
     if isinstance(found, click.Group):
         return [words[0], *_with_options(ctx, found.get_command(ctx, words[0]), words[1:])]
-    wanted = [each for each in found.params if each.required and isinstance(each, click.Option)]
-    wanted = wanted or [each for each in found.params if each.name in ("group", "topic")]
+    options = [each for each in found.params if isinstance(each, click.Option)]
+    wanted = [each for each in options if each.required]
+    wanted = wanted or [each for each in options if each.name in ("group", "topic")]
     flags = [each.opts[0] for each in wanted if not {word.partition("=")[0] for word in words} & set(each.opts)]
     pairs = list(zip(flags, takewhile(lambda word: not word.startswith("-"), words), strict=False))
     return [word for pair in pairs for word in pair] + _with_bare_flags(found, words[len(pairs) :])
