@@ -32,7 +32,7 @@ __all__ = ["Feature", "Peers", "ReplicaContext"]
 log = logging.getLogger(__name__)
 
 ASK_S = 2.0
-_WORD_OF_LEVEL = {2: "accounts", 3: "level-3"}
+_WORD_OF_LEVEL = {2: "accounts", 3: "level-3", 4: "level-4"}
 """How a broker says in HELLO that it knows a feature level."""
 
 

@@ -46,6 +46,7 @@ from broker.metadata.transactions import Half, HalfChecked, HalfEnd
 __all__ = [
     "ACCOUNTS_LEVEL",
     "FORMAT",
+    "LEVEL_4",
     "LEVEL_OF",
     "OP_BYTES_MAX",
     "TRIM_LEVEL",
@@ -663,6 +664,8 @@ ACCOUNTS_LEVEL = 2
 """The feature level of groups that have accounts: raised when the first one is made."""
 TRIM_LEVEL = 3
 """Raised when a topic first gets a retention of its own or logical queues, or is purged."""
+LEVEL_4 = 4
+"""Raised when a feature that needs it is first used; docs/upgrade.md lists them."""
 LEVEL_OF: Mapping[int, int] = {
     **dict.fromkeys(_READERS, 1),
     **dict.fromkeys((AccountPut.code, AccountDel.code, Audited.code), ACCOUNTS_LEVEL),

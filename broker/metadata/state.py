@@ -43,6 +43,7 @@ SNAPSHOT_FORMAT = 1
 SNAPSHOT_WITH_ACCOUNTS = 2
 """A version that knows no accounts must refuse such a snapshot: it would let everybody in."""
 SNAPSHOT_WITH_LOGICAL_QUEUES = 3
+SNAPSHOT_OF_LEVEL_4 = 4
 UNIQ_KEY = b"UNIQ_KEY"
 _TOPIC_OPS = (ops.TopicPut, ops.TopicDel)
 _GROUP_OPS = (ops.GroupPut, ops.GroupDel)
@@ -249,6 +250,8 @@ class GroupState:
         }
         if self.topics.logical:
             head["format"] = SNAPSHOT_WITH_LOGICAL_QUEUES
+        if self.settings.feature_level >= ops.LEVEL_4:
+            head["format"] = SNAPSHOT_OF_LEVEL_4
         return partial(_encode, head, flat)
 
     def restore(self, data: bytes) -> None:
@@ -258,7 +261,7 @@ class GroupState:
             version = raw["format"]
         except Exception as problem:
             raise ops.ControlError(f"state snapshot of {len(data)} bytes is malformed: {problem!r}") from problem
-        if version not in (SNAPSHOT_FORMAT, SNAPSHOT_WITH_ACCOUNTS, SNAPSHOT_WITH_LOGICAL_QUEUES):
+        if version not in (SNAPSHOT_FORMAT, SNAPSHOT_WITH_ACCOUNTS, SNAPSHOT_WITH_LOGICAL_QUEUES, SNAPSHOT_OF_LEVEL_4):
             raise ops.NewerVersion(f"state snapshot version {version!r}: written by a newer version of this program")
         try:
             for name, table in self._by_name().items():
