@@ -342,6 +342,10 @@ class Received:
         return self.message.order_key
 
     @property
+    def priority(self) -> int | None:
+        return self.message.priority
+
+    @property
     def properties(self) -> Mapping[str, str]:
         return self.message.properties
 
@@ -612,9 +616,13 @@ class Admin:
         self._admin = admin
         self._portal = portal
 
-    def create_topic(self, name: str, *, queues: int = 8, groups: Sequence[str] | None = None) -> Topic:
+    def create_topic(
+        self, name: str, *, queues: int = 8, groups: Sequence[str] | None = None, priority: bool = False
+    ) -> Topic:
         """Create a topic, or change its number of queues."""
-        return self._portal.call(partial(self._admin.create_topic, name, queues=queues, groups=groups))
+        return self._portal.call(
+            partial(self._admin.create_topic, name, queues=queues, groups=groups, priority=priority)
+        )
 
     def topics(self, *, system: bool = False) -> Sequence[Topic]:
         """All topics, sorted by name."""

@@ -136,7 +136,8 @@ def put(db: Connection, message: Message) -> str:
         "properties": dict(message.properties),
         "flag": message.flag,
     }
-    text = json.dumps({name: value for name, value in fields.items() if value})
+    priority = {} if message.priority is None else {"priority": message.priority}  # 0 is one
+    text = json.dumps({name: value for name, value in fields.items() if value} | priority)
     try:
         _run(db, "INSERT INTO trimq_outbox (topic, body, fields) VALUES (?, ?, ?)", message.topic, message.body, text)
     except sqlite3.OperationalError as error:
@@ -353,13 +354,13 @@ class Relay:
         chosen = [rows[0]]
         size = len(head.body)
         for row in rows[1:]:
-            if rows[0].alone or is_postponed(head):
+            if rows[0].alone or is_postponed(head) or head.priority is not None:
                 break
             message = row.message
             if message.topic != head.topic or (message.order_key and self._target(route, row) != queue):
                 continue
             size += len(message.body) + 256
-            if size > BATCH_BYTES or row.alone or is_postponed(message):
+            if size > BATCH_BYTES or row.alone or is_postponed(message) or message.priority is not None:
                 break
             chosen.append(row)
         return await self._with_db(_assign, queue, chosen)

@@ -119,6 +119,8 @@ class SendProcessor(Feature):
         if batch:
             self._put_batch(head, request, reply)
         else:
+            if info is not None and info.prioritised and not piece:
+                _prioritise(head, info)
             self._put(head, request, reply)
 
     def _message(self, request: Typed[SendHeader], reply: ReplyTo, topic: bytes) -> PutMessage:
@@ -272,6 +274,14 @@ def _check_queue(queue_id: int, info: TopicInfo) -> None:
             ResponseCode.INVALID_PARAMETER,
             f"queueId {queue_id} is out of range: topic {info.name} has queues 0 to {queues - 1}, refresh the route",
         )
+
+
+def _prioritise(message: PutMessage, info: TopicInfo) -> None:
+    """Give a message the queue of its priority, unless it has to stay in order with others."""
+    found = properties.parse(message.properties)
+    priority = properties.priority_of(found)
+    if priority is not None and properties.SHARDING_KEY not in found:
+        message.queue_id = min(priority, info.write_queues - 1)
 
 
 def _may_wait(raw: bytes) -> bool:

@@ -30,7 +30,7 @@ __all__ = ["body_of", "duration", "milliseconds", "properties_of", "received", "
 
 TIME: Final = "TIMER_DELIVER_MS"
 GROUP: Final = properties.SHARDING_KEY
-PRIORITY: Final = "_SYS_MSG_PRIORITY_"
+PRIORITY: Final = properties.PRIORITY
 LITE: Final = "__LITE_TOPIC"
 IMMUNITY: Final = "CHECK_IMMUNITY_TIME_IN_SECONDS"
 TRACE: Final = "TRACE_CONTEXT"

@@ -29,6 +29,7 @@ ACCEPTED: Final = {
     "FIFO": (pb.FIFO,),
     "DELAY": (pb.DELAY,),
     "TRANSACTION": (pb.TRANSACTION,),
+    "PRIORITY": (pb.PRIORITY,),
 }
 """A topic's `message.type` → what it takes. All others take everything."""
 

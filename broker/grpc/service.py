@@ -148,7 +148,9 @@ def open_calls(
 
     def types(topic: str) -> Sequence[pb.MessageType]:
         known = replica.state.topics.get(topic.encode())
-        return ACCEPTED.get(known.attributes.get("message.type", "") if known is not None else "", EVERY_TYPE)
+        if known is None or known.prioritised:  # older clients fail at a route that names PRIORITY, consumers too
+            return EVERY_TYPE
+        return ACCEPTED.get(known.attributes.get("message.type", ""), EVERY_TYPE)
 
     def closed(client: Client) -> None:
         for tell in on_close:

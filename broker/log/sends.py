@@ -561,7 +561,9 @@ class Sends:
         if len(born_host) != _V4_BYTES:
             return 0
         infos = [term.view.topic(topic) for topic in run.topics]
-        run.end_at_queues([info.write_queues if type(info) is TopicPut else 0 for info in infos])
+        run.end_at_queues(
+            [info.write_queues if type(info) is TopicPut and not info.prioritised else 0 for info in infos]
+        )
         tids = [info.tid if info is not None else -1 for info in infos]
         multi_tags = [info is not None and info.filter_type == MULTI_TAG for info in infos]
         numbers = self._next_numbers(term, run.sequences())

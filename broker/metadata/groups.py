@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 
 from broker.metadata.ops import GroupPut, Scalar
 
-__all__ = ["DEFAULTS", "KEYS", "GroupInfo", "GroupSettings", "Groups", "settings_of"]
+__all__ = ["DEFAULTS", "KEYS", "PRIORITY_FACTOR", "GroupInfo", "GroupSettings", "Groups", "settings_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +33,8 @@ class GroupSettings:
 
 
 DEFAULTS = GroupSettings()
+PRIORITY_FACTOR = "priority.factor"
+"""An attribute, kept beside the settings: how many of a hundred pops go by priority. Without it, all."""
 
 
 def _camel(name: str) -> str:

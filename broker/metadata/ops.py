@@ -288,6 +288,11 @@ class TopicPut:
     order: bool = False
     attributes: Mapping[str, str] = field(default_factory=dict)
 
+    @property
+    def prioritised(self) -> bool:
+        """Whether each queue holds one priority, the last queue the highest."""
+        return self.attributes.get("message.type") == "PRIORITY"
+
     def fields(self) -> list[Raw]:
         return [
             self.tid,

@@ -178,7 +178,8 @@ async def test_expired_segments_go_when_the_operator_says_so_at_any_hour(autojum
 @pytest.mark.parametrize(
     ("setting", "named"),
     [
-        ({"attributes": {"+priority.factor": "1"}}, "priority.factor"),
+        ({"attributes": {"+priority.factor": "101"}}, "priority.factor"),
+        ({"attributes": {"+lite.bind.topic": "T"}}, "lite.bind.topic"),
         ({"groupRetryPolicy": {"type": "EXPONENTIAL"}}, "groupRetryPolicy"),
         ({"retryQueueNums": 70_000}, "retryQueueNums"),
     ],

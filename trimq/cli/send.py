@@ -53,6 +53,7 @@ READ_BYTES = 1 << 16
 @click.option("-t", "--tag", help="Tag to filter by.")
 @click.option("-k", "--key", "keys", multiple=True, help="Business key to look the message up by. Repeatable.")
 @click.option("--order-key", help="Messages with the same order key keep their order.")
+@click.option("--priority", type=click.IntRange(0), help="Higher ones are popped first, in a topic of that type.")
 @click.option("-p", "--property", "properties", multiple=True, metavar="NAME=VALUE", help="Own property. Repeatable.")
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Send everything so many times.")
 @click.option("--timeout", type=click.FloatRange(0.01), default=10.0, show_default=True, help="Seconds, per message.")
@@ -67,6 +68,7 @@ def command(
     tag: str | None,
     keys: tuple[str, ...],
     order_key: str | None,
+    priority: int | None,
     properties: tuple[str, ...],
     count: int,
     timeout: float,
@@ -88,7 +90,7 @@ def command(
         click.echo("one message a line, Ctrl-D ends", err=True)
     if not bodies and count > 1:
         fail("--count needs a BODY: standard input can be read only once", 2)
-    fields: dict[str, Any] = {"tag": tag, "keys": keys, "order_key": order_key, "properties": own}
+    fields: dict[str, Any] = {"tag": tag, "keys": keys, "order_key": order_key, "priority": priority, "properties": own}
     run_async(partial(_send, topic, bodies, namesrv, fields, count, timeout, encoding or "", as_json))
 
 

@@ -381,8 +381,12 @@ class Admin:
         self._moving = Moving(instance)
         self._finding = Finding(instance)
 
-    async def create_topic(self, name: str, *, queues: int = 8, groups: Sequence[str] | None = None) -> Topic:
+    async def create_topic(
+        self, name: str, *, queues: int = 8, groups: Sequence[str] | None = None, priority: bool = False
+    ) -> Topic:
         """Create a topic with `queues` queues on each replica group, or change it to that; `groups`: only on these.
+
+        `priority`: its queues hold the priorities 0 to `queues` - 1, and pop consumers get the highest first.
 
         Returns once every group has it; the name server shows it within a moment. Raises the error of the first group
         that refused; calling again is harmless.
@@ -398,7 +402,11 @@ class Admin:
                 f"no such replica group: {', '.join(unknown) or 'none is registered'}", advice="see cluster()"
             )
         header = CreateTopicHeader(
-            topic=name, read_queue_nums=queues, write_queue_nums=queues, perm=PERM_READ | PERM_WRITE
+            topic=name,
+            read_queue_nums=queues,
+            write_queue_nums=queues,
+            perm=PERM_READ | PERM_WRITE,
+            attributes="+message.type=PRIORITY" if priority else "",
         )
         for group in chosen:
             command = Command(code=RequestCode.UPDATE_AND_CREATE_TOPIC, ext=header.to_ext())

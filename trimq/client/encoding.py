@@ -22,7 +22,7 @@ from trimq.logs import library_log
 from trimq.message.batch import ELEMENT_OVERHEAD, BatchElement, encode_batch
 from trimq.message.compression import compress, decompress
 from trimq.message.ids import offset_message_id
-from trimq.message.properties import MAX_BYTES, RESERVED, format, parse
+from trimq.message.properties import MAX_BYTES, PRIORITY, RESERVED, format, parse, priority_of
 from trimq.message.record import Record, unpack_records
 from trimq.message.sysflag import COMPRESSED, TRANSACTION_PREPARED
 from trimq.wire.body.atomic import AtomicMessage, encode_atomic
@@ -54,6 +54,8 @@ DELAY_LEVELS_S = (1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600,
 DEFAULT_TOPIC_QUEUES = 4
 """Queues per group that a topic gets when a send creates it (RocketMQ's defaultTopicQueueNums of clients)."""
 
+_NOT_OWN = RESERVED | {PRIORITY}
+
 
 class Outgoing(msgspec.Struct, gc=False):
     """A message as it goes over the wire."""
@@ -72,6 +74,8 @@ class Outgoing(msgspec.Struct, gc=False):
     def batchable(self) -> bool:
         """Whether it may share a request with others."""
         message = self.message
+        if message.priority is not None:  # the broker chooses its queue
+            return False
         return not (self.sys_flag or message._carried or self.size > BATCHABLE_BYTES_MAX or is_postponed(message))
 
 
@@ -149,6 +153,8 @@ def _properties(message: Message) -> str:
         text += f"\x02__SHARDINGKEY\x01{message.order_key}"
     if is_postponed(message):
         text += _timing(message)
+    if message.priority is not None:
+        text += _priority(message)
     for name, value in message.properties.items():
         if name in RESERVED:
             raise BadRequest(f"the property name {name!r} is reserved", advice="use the fields of Message")
@@ -201,6 +207,14 @@ def is_postponed(message: Message) -> bool:
 def is_timed(message: Message) -> bool:
     """Whether it is to be delivered at a time of its own, which RocketMQ knows from 5.0 on."""
     return message.delay is not None or message.at is not None
+
+
+def _priority(message: Message) -> str:
+    if not isinstance(message.priority, int) or not 0 <= message.priority < 1 << 31:
+        raise BadRequest(f"priority={message.priority!r}: it is a whole number from 0 on")
+    if message.order_key:
+        raise BadRequest("a message has either a priority or an order_key: each of them chooses its queue")
+    return f"\x02{PRIORITY}\x01{message.priority:d}"
 
 
 def _timing(message: Message) -> str:
@@ -294,6 +308,7 @@ def _matching(records: Iterable[Record], queue: Queue, tags: frozenset[str], hom
             tag=tag,
             keys=tuple(keys.split(" ")) if keys else (),
             order_key=properties.get("__SHARDINGKEY"),
+            priority=priority_of(properties) if PRIORITY in properties else None,
             properties=_own(properties),
             id=properties.get("UNIQ_KEY") or offset_id,
             flag=record.flag,
@@ -311,7 +326,7 @@ def _matching(records: Iterable[Record], queue: Queue, tags: frozenset[str], hom
 
 
 def _own(properties: dict[str, str]) -> dict[str, str]:
-    return {name: value for name, value in properties.items() if name not in RESERVED}
+    return {name: value for name, value in properties.items() if name not in _NOT_OWN}
 
 
 def _body(record: Record, queue: Queue) -> bytes:

@@ -179,6 +179,8 @@ class Message:
     knows neither; the message is not given to it (`BadRequest`)."""
     delay_level: int | None = None
     """Deliver it after the time of one of the broker's delay levels (`messageDelayLevel`), from 1. All versions."""
+    priority: int | None = None
+    """From 0 on; pop consumers get higher ones first. For a topic that was created with `priority=True`."""
     properties: Mapping[str, str] = field(default_factory=dict)
     """The application's own properties. Names of RocketMQ's own (`TAGS`, `KEYS`, ...) are refused."""
     id: str = field(default_factory=new_message_id)

@@ -177,6 +177,7 @@ class Producer:
             raise BadRequest("a batch has one topic and one order key")
         if any(map(is_postponed, messages)):
             raise BadRequest("a batch cannot be delayed", advice="send delayed messages one by one")
+        _check_no_priority(messages)
         outgoing = [prepare(message, NEVER_COMPRESS) for message in messages]
         spread = await self._spreads.find(head.topic)
         sent_to = next((message._sent_to for message in messages if message._sent_to is not None), None)
@@ -199,6 +200,7 @@ class Producer:
             return []
         if any(map(is_postponed, messages)):
             raise BadRequest("an atomic send cannot be delayed")
+        _check_no_priority(messages)
         outgoing = [prepare(message, self._compress_over, self._compression) for message in messages]
         sent_to = next((message._sent_to for message in messages if message._sent_to is not None), None)
         first = sent_to or (await self._spreads.find(messages[0].topic)).choose(messages[0])
@@ -363,6 +365,11 @@ class Producer:
         queue = spread.choose(message)
         self._spreads.moved_on(queue)
         return queue
+
+
+def _check_no_priority(messages: Sequence[Message]) -> None:
+    if any(message.priority is not None for message in messages):
+        raise BadRequest("messages with a priority cannot be stored together", advice="use send or stream")
 
 
 def _receipt(slot: Slot) -> Receipt:

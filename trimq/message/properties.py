@@ -31,6 +31,7 @@ __all__ = [
     "ORIGIN_MESSAGE_ID",
     "PGROUP",
     "PLACE",
+    "PRIORITY",
     "PUSH_REPLY_TIME",
     "REAL_QID",
     "REAL_TOPIC",
@@ -51,6 +52,7 @@ __all__ = [
     "get",
     "keys_of",
     "parse",
+    "priority_of",
     "without",
 ]
 
@@ -80,6 +82,7 @@ REPLY_TO_CLIENT: Final = "REPLY_TO_CLIENT"
 TTL: Final = "TTL"
 MSG_TYPE: Final = "MSG_TYPE"
 PUSH_REPLY_TIME: Final = "PUSH_REPLY_TIME"
+PRIORITY: Final = "_SYS_MSG_PRIORITY_"
 
 # fmt: off
 RESERVED: Final[frozenset[str]] = frozenset(
@@ -184,3 +187,9 @@ def keys_of(raw: bytes) -> list[bytes]:
     """The words of KEYS; each is indexed on its own."""
     keys = get(raw, b"KEYS")
     return [word for word in keys.split(b" ") if word] if keys else []
+
+
+def priority_of(found: Mapping[str, str]) -> int | None:
+    """The priority that these properties name; None also for what is no number from 0 on."""
+    text = found.get(PRIORITY, "")
+    return int(text) if text.isascii() and text.isdigit() and len(text) <= 10 else None

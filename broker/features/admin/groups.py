@@ -20,7 +20,7 @@ from broker.features.admin.wire_forms import data_version, group_config, group_s
 from broker.features.consumer_groups import Members
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.offsets import OffsetResets
-from broker.metadata.groups import GroupInfo
+from broker.metadata.groups import PRIORITY_FACTOR, GroupInfo
 from broker.metadata.ops import GroupDel, key_of, queue_of, tid_of
 from broker.metadata.topics import TopicInfo
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
@@ -76,7 +76,8 @@ class GroupAdmin(Feature):
 
     async def _put(self, config: SubscriptionGroupConfig) -> None:
         queues = max(0, config.retryQueueNums)
-        ops = self._intake.group_ops(config.groupName, group_scalars(config), retry_queues=queues)
+        settings = group_scalars(config, self._intake.view.group(config.groupName))
+        ops = self._intake.group_ops(config.groupName, settings, retry_queues=queues)
         retry = self._intake.view.topic(names.retry_topic(config.groupName).encode())
         if retry is not None and retry.read_queues < queues:
             # Fewer are not taken away: they may hold messages.
@@ -161,9 +162,14 @@ def _check(config: SubscriptionGroupConfig, more: _Policy) -> None:
         names.check_group(config.groupName)
     except BadName as error:
         raise Refused(ResponseCode.INVALID_PARAMETER, f"bad consumer group name: {error}") from None
-    if config.attributes:
-        named = ", ".join(name.lstrip("+-") for name in config.attributes)
-        raise Refused(ResponseCode.INVALID_PARAMETER, f"attributes of consumer groups are not supported: {named}")
+    for change, value in config.attributes.items():
+        name = change.lstrip("+-")
+        if name != PRIORITY_FACTOR:
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: there is {PRIORITY_FACTOR}"
+            )
+        if not change.startswith("-") and value not in map(str, range(101)):
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"{name} = {value[:20]}: allowed is 0 to 100")
     if not 0 <= config.retryQueueNums <= QUEUES_MAX:
         raise Refused(
             ResponseCode.INVALID_PARAMETER, f"retryQueueNums = {config.retryQueueNums}: allowed is 0 to {QUEUES_MAX}"

@@ -46,7 +46,7 @@ PERM_INHERIT = 1
 """Of the template of automatic creation: what is created takes its permission from it."""
 _FILTERS = ("SINGLE_TAG", "MULTI_TAG")
 ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
-    "message.type": ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "MIXED"),
+    "message.type": ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "MIXED"),
     "cleanup.policy": ("DELETE",),
     "queue.type": ("SimpleCQ",),
     KEEP_TIME: (),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.metadata.groups import KEYS, GroupInfo, settings_of
+from broker.metadata.groups import KEYS, PRIORITY_FACTOR, GroupInfo, settings_of
 from broker.metadata.ops import LogicalTopicPut, Scalar
 from broker.metadata.state import GroupState
 from broker.metadata.topics import TopicInfo
@@ -64,6 +64,7 @@ def mapping_detail(info: LogicalTopicPut) -> MappingDetail:
 def group_config(info: GroupInfo) -> SubscriptionGroupConfig:
     settings = settings_of(info.settings)
     return SubscriptionGroupConfig(
+        attributes={key: str(value) for key, value in info.settings.items() if key == PRIORITY_FACTOR},
         brokerId=settings.broker_id,
         consumeBroadcastEnable=settings.consume_broadcast_enable,
         consumeEnable=settings.consume_enable,
@@ -79,6 +80,12 @@ def group_config(info: GroupInfo) -> SubscriptionGroupConfig:
     )
 
 
-def group_scalars(config: SubscriptionGroupConfig) -> dict[str, Scalar]:
-    """What the log keeps of a group's configuration: every known key, booleans as 0 or 1."""
-    return {key: int(getattr(config, key)) for key in KEYS}
+def group_scalars(config: SubscriptionGroupConfig, known: GroupInfo | None) -> dict[str, Scalar]:
+    """What the log keeps of a group's configuration: every known key, booleans as 0 or 1. What else it had stays."""
+    kept = dict(known.settings) if known is not None else {}
+    for change, value in config.attributes.items():
+        if change.startswith("-"):
+            kept.pop(change.lstrip("+-"), None)
+        else:
+            kept[change.lstrip("+-")] = int(value)
+    return kept | {key: int(getattr(config, key)) for key in KEYS}

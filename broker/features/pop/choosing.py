@@ -7,6 +7,9 @@ choice holds until the next step that awaits; nothing here changes what the log 
 Where a consumer group begins in a queue is decided by `broker.features.offsets`; the group's first pop logs that
 for every queue it looks at. Java's counterpart is PopMessageProcessor.
 
+In a topic of the type PRIORITY a pop looks from the last queue down, and at retries after all of them. It takes nothing
+below a queue that has more to give, also when that has to come from the disk.
+
 Pops that found nothing wait in a table.
 `PopWaking` wakes them on new messages, expired invisibility and timeout. An event only takes a note of a (consumer
 group, topic) pair; one task serves what was noted, the oldest wait first, so a burst of events costs one check.
@@ -33,7 +36,7 @@ from broker.features.pop.revive import PopRevive
 from broker.filter.selection import ALL, Selection
 from broker.log.admission import Intake
 from broker.log.leader_view import LeaderView
-from broker.metadata.groups import settings_of
+from broker.metadata.groups import PRIORITY_FACTOR, settings_of
 from broker.metadata.ops import LogicalTopicPut, key_of, queue_of, tid_of
 from broker.metadata.topics import TopicInfo
 from broker.replication.base import ReplyTo
@@ -86,6 +89,8 @@ class PopWait(Held):
     own: frozenset[int] | None = None
     """Of the topic's queues only these; None: all."""
     asks_only: bool = False
+    by_priority: bool = False
+    """The last look went from the highest priority down."""
     unacknowledged: int = 0
     """At the last look a queue gave nothing because the group has so many of its messages out."""
 
@@ -403,18 +408,25 @@ class PopChoosing(Feature):
             del self._turns[next(iter(self._turns))]
         retry = None if wait.ordered else self._intake.view.topic(pop_retry_topic(wait.topic, wait.group).encode())
         again = [(RETRY, retry, queue) for queue in range(retry.read_queues)] if retry is not None else []
-        if turn % RETRY_FIRST_EVERY == 0:
+        factor = self._priority_factor(wait) if topic.prioritised and not wait.ordered else 0
+        wait.by_priority = turn * factor % 100 < factor
+        turn = (turn * (100 - factor)) // 100  # counts the others, or they might always begin at the same queues
+        retries_first = turn % RETRY_FIRST_EVERY == 0 and not wait.by_priority
+        if retries_first:
             yield from again
         if wait.queue != ANY_QUEUE:
             if wait.own is None or wait.queue in wait.own:
                 yield NORMAL, topic, wait.queue
         else:
             for number in range(topic.read_queues):
-                queue = (turn + number) % topic.read_queues
+                queue = (-1 - number if wait.by_priority else turn + number) % topic.read_queues
                 if wait.own is None or queue in wait.own:
                     yield NORMAL, topic, queue
-        if turn % RETRY_FIRST_EVERY:
+        if not retries_first:
             yield from again
+
+    def _priority_factor(self, wait: PopWait) -> int:
+        return int(self._intake.ensure_group(wait.group).settings.get(PRIORITY_FACTOR, 100))
 
     def start(self, wait: PopWait, gid: int, key: int) -> int:
         """Where the next pop of this queue begins. Raises `NotInMemory`."""
@@ -455,6 +467,8 @@ class PopChoosing(Feature):
                     got.rest += end - part.next
                     got.more = got.more or (part.next < end and not part.offsets)
                     room -= part.size
+            if wait.by_priority and part.next < end:
+                room = 0
             if part.offsets or self.worth_logging(wait, part):
                 got.parts.append(part)
         if got.count:

@@ -5,7 +5,7 @@ import { act } from './live.js';
 import { address, ago, ask, button, consumeLine, facts, field, filter, go, groupLink, input, largest, link, measure, nothing, say, section, sendDialog, silent, table, topicLink, typed } from './parts.js';
 import { count, number, rate, t } from './words.js';
 
-const TYPES = ['', 'NORMAL', 'FIFO', 'DELAY', 'TRANSACTION'];
+const TYPES = ['', 'NORMAL', 'FIFO', 'DELAY', 'TRANSACTION', 'PRIORITY'];
 const rights = (perm) => ({ 6: t('read and write'), 4: t('read only'), 2: t('write only'), 0: t('closed') })[perm];
 const day = (each) => (each.day ? number(each.day) : '–'); // brokers also say 0 before their first count
 
