@@ -18,7 +18,7 @@ text, others parse strictly, and Java reads this as well as its own unquoted for
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from msgspec import UnsetType
@@ -27,6 +27,7 @@ from namesrv.config import NamesrvConfig, to_properties
 from namesrv.kv_config import ORDER_TOPIC_CONFIG, KVConfig
 from namesrv.route_info import (
     HEARTBEAT_LIMIT_S,
+    PERM_WRITE,
     BrokerGroup,
     DataVersion,
     Registration,
@@ -159,8 +160,8 @@ def _group(group: BrokerGroup) -> BrokerData:
     )
 
 
-def route(found: Route, order_conf: str | None = None, *, logical: bool = True) -> bytes:
-    """The answer to 105. `logical`: the client knows logical queues."""
+def route(found: Route, order_conf: str | None = None, *, as_plain: RouteTable | None = None) -> bytes:
+    """The answer to 105. `as_plain`: the whole table, for a client that knows no logical queues."""
     mappings = {name: queues.mapping for name, queues in found.queues if queues.mapping is not None}
     data = TopicRouteData(
         brokerDatas=[_group(group) for group in found.groups],
@@ -177,25 +178,38 @@ def route(found: Route, order_conf: str | None = None, *, logical: bool = True) 
         orderTopicConf=UNSET if order_conf is None or mappings else order_conf,
         topicQueueMappingByBroker=mappings or UNSET,
     )
-    return (_as_plain(data) if mappings and not logical else data).to_json()
+    return (_as_plain(data, as_plain.logical_topics()) if mappings and as_plain is not None else data).to_json()
 
 
-def _as_plain(data: TopicRouteData) -> TopicRouteData:
-    """Logical queues as the plain queues of one broker name. Behind it is a group that passes requests on."""
+def _as_plain(data: TopicRouteData, topics: Mapping[str, int]) -> TopicRouteData:
+    """Logical queues as the plain queues of one broker name. Behind it is a group that passes requests on.
+
+    A client has one address for that name, whatever the topic: so it is the group that has the most such `topics`.
+
+    These clients repeat a send only at another broker name. So producers see the same queues under two more names, at
+    the group's other replicas. A key keeps its queue, since `hash % (3 * count) % count` is `hash % count`.
+    """
     mappings = data.topicQueueMappingByBroker or {}
     door = max(
         (each for each in data.brokerDatas if each.brokerName in mappings),
-        key=lambda each: (0 in each.brokerAddrs, len(mappings[each.brokerName].currIdMap)),
+        key=lambda each: (
+            topics[each.brokerName],
+            0 in each.brokerAddrs,
+            len(mappings[each.brokerName].currIdMap),
+        ),
     )
     perm = next(each.perm for each in data.queueDatas if each.brokerName == door.brokerName)
     count = data.logical_queues
-    return TopicRouteData(
-        brokerDatas=[
-            BrokerData(brokerAddrs=door.brokerAddrs, brokerName=LOGICAL_GROUP, cluster=door.cluster),
-            *data.brokerDatas,
-        ],
-        queueDatas=[QueueData(brokerName=LOGICAL_GROUP, perm=perm, readQueueNums=count, writeQueueNums=count)],
-    )
+    replicas = [address for _, address in sorted(door.brokerAddrs.items())]
+    brokers = [
+        BrokerData(brokerAddrs={0: replicas[0], **door.brokerAddrs}, brokerName=LOGICAL_GROUP, cluster=door.cluster)
+    ]
+    queues = [QueueData(brokerName=LOGICAL_GROUP, perm=perm, readQueueNums=count, writeQueueNums=count)]
+    for number in (1, 2):
+        name, address = f"{LOGICAL_GROUP}{number}", replicas[number % len(replicas)]
+        brokers.append(BrokerData(brokerAddrs={0: address}, brokerName=name, cluster=door.cluster))
+        queues.append(QueueData(brokerName=name, perm=perm & PERM_WRITE, readQueueNums=0, writeQueueNums=count))
+    return TopicRouteData(brokerDatas=[*brokers, *data.brokerDatas], queueDatas=queues)
 
 
 def cluster_info(groups: Iterable[BrokerGroup]) -> bytes:
@@ -435,7 +449,7 @@ class Processor:
                     remark=f"No topic route info in name server for the topic: {topic}",
                 )
             order = self.kv.get(ORDER_TOPIC_CONFIG, topic) if self.config.order_message_enable else None
-            body = self._routes[topic, logical] = route(found, order, logical=logical)
+            body = self._routes[topic, logical] = route(found, order, as_plain=None if logical else self.table)
         return response_to(request.command, ResponseCode.SUCCESS, body=body)
 
     def cluster_info(self, request: Request) -> bytes:

@@ -25,6 +25,7 @@ Source: RocketMQ's RouteInfoManager (tables, 120 s, connection close, stateVersi
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NoReturn
@@ -345,6 +346,10 @@ class RouteTable:
             return None
         names = sorted(by_broker)
         return Route(tuple((n, by_broker[n]) for n in names), tuple(self._groups[n] for n in names))
+
+    def logical_topics(self) -> Counter[str]:
+        """How many topics with logical queues each broker name has."""
+        return Counter(name for having in self._topics.values() for name, each in having.items() if each.mapping)
 
     def groups(self) -> list[BrokerGroup]:
         """All broker groups, by name."""

@@ -97,7 +97,7 @@ class SendProcessor(Feature):
         info = self._intake.view.topic(name)
         if info is None:
             self._check_name(topic)
-            if piece or header.broker_name == LOGICAL_GROUP:
+            if piece or header.broker_name.startswith(LOGICAL_GROUP):
                 raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {topic} does not exist here: refresh the route")
         elif type(info) is LogicalTopicPut and not piece:
             raise IsLogical
