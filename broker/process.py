@@ -27,7 +27,7 @@ import trio
 from broker.config import BrokerConfig, ConfigError, Strategy, TlsMode
 from broker.config import peers_parser as peers_parser
 from broker.env import Env
-from broker.features.admin.replication import TakeGroup
+from broker.features.admin.replication import Hosting
 from broker.log.requests import Refused
 from broker.metadata.ops import NewerVersion
 from broker.replica import Replica, open_replica
@@ -40,7 +40,7 @@ from trimq.errors import BadName, first_cause
 from trimq.message import names
 from trimq.remoting.tls import TlsNetwork
 from trimq.wire.codes import ResponseCode
-from trimq.wire.headers.group import CreateGroupHeader
+from trimq.wire.headers.group import CreateGroupHeader, RemoveGroupHeader
 
 if TYPE_CHECKING:
     from broker.store.fs import FileSystem
@@ -88,7 +88,7 @@ class TakenGroup:
     group: str
     node: str
     peers: str
-    """As in dLegerPeers."""
+    """As in dLegerPeers. Empty: the group was removed, and only its folder's number stays used."""
     preferred: str
     port: int
     number: int
@@ -139,6 +139,8 @@ class Broker:
 
     def __init__(self, count: int) -> None:
         self.stop = trio.Event()
+        self.stops: dict[str, trio.Event] = {}
+        """By store: ends one replica."""
         self.scopes: list[trio.CancelScope] = []
         self._replicas: list[Replica | None] = [None] * count
         self._failures = [""] * count
@@ -200,8 +202,7 @@ async def open_broker(configs: Sequence[BrokerConfig], env: Env) -> AsyncIterato
                 try:
                     growth = Growth(broker, configs, node, env, supervised)
                     supervisors = [
-                        _Supervisor(broker, number, config, node, env, growth.take)
-                        for number, config in enumerate(configs)
+                        _Supervisor(broker, number, config, node, env, growth) for number, config in enumerate(configs)
                     ]
                     for supervisor in supervisors:
                         supervised.start_soon(supervisor.run)
@@ -212,7 +213,8 @@ async def open_broker(configs: Sequence[BrokerConfig], env: Env) -> AsyncIterato
                         await growth.reopen()
                         yield broker
                 finally:
-                    broker.stop.set()
+                    for stop in (broker.stop, *broker.stops.values()):
+                        stop.set()
         finally:
             node_scope.cancel()
     if failure is not None:
@@ -311,6 +313,7 @@ class Growth:
     ) -> None:
         self._broker = broker
         self._base = configs[0]
+        self._configured = {config.broker_name for config in configs}
         self._ports = {config.listen_port for config in configs}
         self._node = node
         self._env = env
@@ -324,7 +327,7 @@ class Growth:
         except (OSError, ValueError, TypeError) as error:
             log.error("groups taken by command are not remembered", extra={"error": str(error)})
             return
-        for each in taken:
+        for each in [each for each in taken if each.peers]:
             self._ports.add(each.port)
             try:
                 await self._open(each.config(self._base))
@@ -341,18 +344,20 @@ class Growth:
     async def _take(self, header: CreateGroupHeader) -> str:
         for replica in self._broker.replicas:
             if replica.config.broker_name == header.group:
+                if self._broker.stops[replica.config.store_dir].is_set():
+                    raise Refused(ResponseCode.SYSTEM_BUSY, f"group {header.group} is being removed: try again")
                 if str(replica.config.self_id) == header.node:
                     return replica.address  # asked again
                 raise Refused(
                     ResponseCode.ILLEGAL_OPERATION, f"this process has a replica of group {header.group} already"
                 )
-        if not self._broker.replicas or self._broker.replicas[0].config is not self._base:
-            raise Refused(ResponseCode.SYSTEM_BUSY, "the first replica of this process does not run: try again later")
+        if header.group in self._configured:
+            raise Refused(ResponseCode.ILLEGAL_OPERATION, f"a -c file of this process names group {header.group}")
         try:
             names.check_group(header.group)
         except BadName as error:
             raise Refused(ResponseCode.INVALID_PARAMETER, f"bad group name: {error}") from None
-        fs = self._broker.replicas[0].parts.fs
+        fs = self._first_store()
         taken = await load_taken(fs)
         others = [each for each in taken if each.group != header.group]
         number = max((each.number for each in taken), default=0) + 1
@@ -385,6 +390,31 @@ class Growth:
                 return address
         raise Refused(ResponseCode.SYSTEM_ERROR, f"group {header.group} was not taken: {reason}")
 
+    async def remove(self, header: RemoveGroupHeader) -> bool:
+        """Close a replica, and leave its files. False: the next start opens it again. Raises Refused."""
+        if header.group == self._base.broker_name:
+            raise Refused(
+                ResponseCode.ILLEGAL_OPERATION,
+                f"{header.group} is the first group of this process, which lives by its settings: stop the process",
+            )
+        async with self._one_at_a_time:
+            fs = self._first_store()
+            taken = await load_taken(fs)
+            if not header.preview:
+                left = [replace(each, group="", peers="") if each.group == header.group else each for each in taken]
+                if left != taken:
+                    await save_taken(fs, left)
+                for replica in self._broker.replicas:
+                    if replica.config.broker_name == header.group:
+                        self._broker.stops[replica.config.store_dir].set()
+                log.info("group removed", extra={"group": header.group})
+        return header.group not in self._configured
+
+    def _first_store(self) -> FileSystem:
+        if not self._broker.replicas or self._broker.replicas[0].config is not self._base:
+            raise Refused(ResponseCode.SYSTEM_BUSY, "the first replica of this process does not run: try again later")
+        return self._broker.replicas[0].parts.fs
+
     def _free_ports(self) -> list[int]:
         first = self._base.listen_port
         wanted = [first + PORT_STRIDE * step for step in range(1, PORT_TRIES + 1)]
@@ -393,7 +423,7 @@ class Growth:
     async def _open(self, config: BrokerConfig) -> str:
         """Raises StartError."""
         number = self._broker.add()
-        supervisor = _Supervisor(self._broker, number, config, self._node, self._env, self.take)
+        supervisor = _Supervisor(self._broker, number, config, self._node, self._env, self)
         self._nursery.start_soon(supervisor.run)
         await supervisor.settled.wait()
         if supervisor.failure is not None:
@@ -411,15 +441,15 @@ class _Supervisor:
         config: BrokerConfig,
         node: RaftNode,
         env: Env,
-        take_group: TakeGroup,
+        hosting: Hosting,
     ) -> None:
         self._broker = broker
         self._number = number
-        self._take_group = take_group
+        self._hosting = hosting
         self._config = config
         self._node = node
         self._env = env
-        self._stop = broker.stop
+        self._stop = broker.stops.setdefault(config.store_dir, broker.stop if broker.stop.is_set() else trio.Event())
         self.settled = trio.Event()
         """The replica runs, or `failure` says why it cannot."""
         self.failure: StartError | None = None
@@ -437,11 +467,13 @@ class _Supervisor:
         while not self._stop.is_set():
             failure: BaseException | None = None
             try:
-                async with open_replica(self._config, self._node, self._env, self._take_group) as replica:
+                async with open_replica(self._config, self._node, self._env, self._hosting) as replica:
                     self._broker.entered(self._number, replica)
                     opened = trio.current_time()
                     self.settled.set()
                     await self._stop.wait()
+                if not self._broker.stop.is_set():
+                    self._broker.left(self._number, "")
                 return
             except Exception as error:
                 # The failure domain of one group ends here, whatever broke in it.

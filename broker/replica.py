@@ -26,7 +26,7 @@ import trio
 
 from broker.config import BrokerConfig
 from broker.features.admin.broker import Parts, group_status
-from broker.features.admin.replication import TakeGroup
+from broker.features.admin.replication import Hosting
 from broker.features.joining import Joining
 from broker.features.registration import Registration
 from broker.log.admission import Intake
@@ -140,11 +140,11 @@ class Replica:
 
 @asynccontextmanager
 async def open_replica(
-    config: BrokerConfig, node: RaftNode, env: Env, take_group: TakeGroup | None = None
+    config: BrokerConfig, node: RaftNode, env: Env, hosting: Hosting | None = None
 ) -> AsyncIterator[Replica]:
     """Run one replica for as long as the block runs; everything serves when it is entered.
 
-    `take_group` lets an operator's request open further groups in this process.
+    `hosting` lets an operator's request open and close groups in this process.
 
     Raises `OSError` (port, disk) and the store's and the replicator's own errors, at any time, as a group.
     """
@@ -176,7 +176,7 @@ async def open_replica(
             intake = make_intake(config, env, state, store, address)
             replicator = make_replicator(config, env, node, store, intake, fs, address, ha_address)
             async with trio.open_nursery() as nursery:
-                wiring = Wiring(config, env, fs, state, store, intake, replicator, address, client, take_group)
+                wiring = Wiring(config, env, fs, state, store, intake, replicator, address, client, hosting)
                 registration = Registration(
                     config, state, replicator, client, address, ha_address, _look_up(config, env)
                 )

@@ -27,7 +27,7 @@ from broker.features.admin.broker import BrokerAdmin, Inspection, Parts, Upkeep,
 from broker.features.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
 from broker.features.admin.moves import Moves
 from broker.features.admin.progress import ProgressAdmin
-from broker.features.admin.replication import MasterSlaveAdmin, ReplicationAdmin, TakeGroup
+from broker.features.admin.replication import Hosting, MasterSlaveAdmin, ReplicationAdmin
 from broker.features.admin.routes import Administration
 from broker.features.admin.topics import TopicAdmin
 from broker.features.assignment import AssignmentProcessor
@@ -229,7 +229,7 @@ class Wiring:
     address: str
     client: RemotingClient
     """Asks the other members."""
-    take_group: TakeGroup | None = None
+    hosting: Hosting | None = None
     """How the process takes another group by command; None: it does not."""
 
     def build(self, registration: Registration) -> Wired:
@@ -314,11 +314,11 @@ class Wiring:
             replica, statistics, self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back")
         )
         resets = OffsetResets(replica, reach, members.consumer_ids, wake)
-        topics = TopicAdmin(replica, registration, retention)
         homes = Homes(replica, registration, self.client.invoke)
         logical: LogicalQueues = LogicalQueues(
             replica, homes, Serving(sends, pulls, commits, resets, consumers, send_back, first)
         )
+        topics = TopicAdmin(replica, registration, retention, homes, logical)
         moves = Moves(replica, homes, logical, topics, leases, peers, registration)
         processors = Processors(
             send=sends,
@@ -365,6 +365,7 @@ class Wiring:
             holds.closed,
             pops.waits.closed,
             calls.closed,
+            logical.closed,
             forwarder.closed,
         ]
         terms = Terms(
@@ -445,7 +446,7 @@ class Wiring:
             broker=BrokerAdmin(parts, LiveConfig(replica), self.intake),
             upkeep=Upkeep(replica),
             replicas=MasterSlaveAdmin(replica),
-            replication=ReplicationAdmin(replica, self.take_group),
+            replication=ReplicationAdmin(replica, self.hosting),
             accounts=accounts,
             access=replica.access,
         )

@@ -14,6 +14,7 @@ move the home asks the group before it whether a send is a repeat.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import trio
@@ -35,6 +36,7 @@ from trimq.errors import ConnectFailed, TrimqError
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import renumbered
 from trimq.remoting.listening import CROWDED_BYTES
+from trimq.remoting.server import Connection
 from trimq.wire.body.heartbeat import MQ, LockRequest, LockResponse
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.body.running import reset_body
@@ -104,7 +106,7 @@ class _Caught:
 
     @property
     def lost(self) -> bool:
-        return self.client.lost
+        return self.client.lost or (self.client.closed and self.peer != self.client.peer)  # passed on by a dead group
 
     def send(self, frame: bytes) -> None:
         self.frame = frame
@@ -258,6 +260,10 @@ class LogicalQueues(Feature):
         """(Client, topic, queue) → set when the newest send has its place, and the next one may take its own."""
         self._held: dict[int, trio.Event] = {}
         """Key of an open piece → what the pulls at its end wait for."""
+        self._relays: set[Connection] = set()  # membership only
+        """Over which other groups have passed sends on."""
+        self.pulled: set[int] = set()  # membership only
+        """Ids of the topics that somebody has read here."""
         self._accounts = 0
         """Counts changes of accounts: a pull that was held across one has to ask again."""
         self._state.on_touched.append(self._touched)
@@ -269,6 +275,8 @@ class LogicalQueues(Feature):
         if request.command.code not in _SENDS:
             return lambda: self._serve(request)
         header = SendHeader.from_ext(request.ext)
+        if "origin" in request.ext and isinstance(request.reply, Connection) and not request.reply.closed:
+            self._relays.add(request.reply)
         line = request.ext.get("origin", request.reply.peer), header.topic, header.queue_id
         before, placed, came = self._last_sends.get(line), trio.Event(), trio.current_time()
         self._last_sends[line] = placed
@@ -286,6 +294,12 @@ class LogicalQueues(Feature):
                     del self._last_sends[line]
 
         return send
+
+    def closed(self, connection: Connection) -> None:
+        """A connection has ended. If it was another group's, the clients behind that may send their last again."""
+        if connection in self._relays and (term := self._intake.terms.present) is not None:
+            term.unheard.cut_off(lambda to: isinstance(to, _Caught) and to.client is connection, self._clock.wall_ms())
+        self._relays.discard(connection)
 
     async def _serve(self, request: Request) -> Command:
         match request.command.code:
@@ -412,6 +426,7 @@ class LogicalQueues(Feature):
                 return await self._homes.pass_home(request, info, queue)
             if not noted:
                 self._serving.commits.pulled(header, _Caught.of(request))
+                self.pulled.add(info.tid)
                 noted = True
             end, body = self._end(info, queue), b""
             if (target := self._intake.moved_to(header.consumer_group, key_of(info.tid, queue))) is not None:
@@ -485,6 +500,8 @@ class LogicalQueues(Feature):
                 return await self._records(PullHeader.from_ext(command.ext), key, first, end)
             case Code.GET_MIN_OFFSET:
                 return _ok(offset=first)
+            case Code.GET_MAX_OFFSET:
+                return _ok(offset=end, timestamp=await self._store.store_time(key, end - 1) if end > first else 0)
             case Code.SEARCH_OFFSET_BY_TIMESTAMP:
                 when_ms = SearchOffsetHeader.from_ext(command.ext).timestamp
                 return _ok(offset=await self._store.offset_by_time(key, when_ms))
@@ -523,6 +540,18 @@ class LogicalQueues(Feature):
             if offset < piece.size:
                 break
         return piece, piece.start + offset
+
+    async def sealed_times(self, info: LogicalTopicPut) -> dict[int, int]:
+        """Open physical queue that is empty → when the last message before it was stored, if its group says so."""
+        times: dict[int, int] = {}
+        with trio.move_on_after(WAIT_S):
+            for queue, chain in info.mapping.at_home.items():
+                piece = next((piece for piece in reversed(chain) if piece.size > 0), None)
+                if piece is not None and not self._store.queues.next_offset(info.open_key(queue)):
+                    with suppress(Refused):
+                        answer = succeeded(await self._ask_piece(piece, Code.GET_MAX_OFFSET, {"topic": info.name}))
+                        times[chain[-1].queue] = int(answer.ext["timestamp"])
+        return times
 
     # --- offsets
 

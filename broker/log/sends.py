@@ -220,12 +220,13 @@ class Sends:
         followed: list[tuple[int, int]] = []
         unread: list[int] = []
         same_ids = 0
+        relayed = type(term.view.topic(head.topic)) is LogicalTopicPut
         for number, key_hash in enumerate(keys):
             newest = None if key_hash is None else term.view.find_id(key_hash)
             if key_hash is None or newest is None:
                 continue
             now_ms = max(self._terms.clock.wall_ms(), term.view.log_time)
-            suspects = term.unheard.suspects(key_hash, newest, self._state.applied_end, now_ms)
+            suspects = term.unheard.suspects(key_hash, newest, self._state.applied_end, now_ms, relayed=relayed)
             if _came_by_grpc(head, elements[number]):
                 suspects = [Suspect(newest, math.inf)]
             place = self._first_copy(term, suspects, head, elements[number], now_ms, known, unread) if waits else None

@@ -189,6 +189,7 @@ class Terms:
     async def scan(self, term: int, entries: AsyncIterator[Entry]) -> None:
         """Build the view of a new leader; lets others run every 256 KiB. Cancelled: nothing is left but the view."""
         view = self._scanned = LeaderView(self.state, self._queues)
+        self._tails.succeeded(self.clock.wall_ms())
         silence_ms = self.owner.silence_ms
         if silence_ms is not None:
             self._tails.broke_off(self.clock.wall_ms() - silence_ms)

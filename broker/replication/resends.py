@@ -13,6 +13,9 @@ message is stored twice. All of this is known to the leader alone (`Unheard`).
 A new leader did not see the answers of the one before. It knows from the log, and from what that leader said while it
 lived, which entries were committed in its time; the rest may never have been answered (`TermTails`), and each message
 there excuses one repeat.
+
+Answers about logical queues are *relayed*: by a task, and often by another replica group. When a process on their way
+ends, the last of them count as unheard, though they went out.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections import deque
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from broker.log.requests import Answer, RunAnswer
@@ -35,6 +39,7 @@ _KEPT_MS: Final = 10_000
 """Answers are remembered for at least so long after their entry was opened: until it is settled, and `LOSS_MS` more."""
 _UNSETTLED_MS: Final = 60_000
 _TAILS_MAX: Final = 64
+_CUT_MAX: Final = 4_096
 _ON_ITS_WAY_MS: Final = 250
 """An answer may take so long to its client. A leader that falls silent may have been cut off before."""
 
@@ -75,6 +80,8 @@ class TermTails:
         self._tails: deque[tuple[int, int]] = deque(maxlen=_TAILS_MAX)
         self._told: deque[tuple[int, int, int]] = deque()
         """When the leader's word reached this replica, with start and end of the entry: the newest ones."""
+        self.relaying = range(0)
+        """Positions that the leader before this replica answered last."""
 
     def applied(self, index: int, end: int, term: int, commit_hint: int, now_ms: int, *, led: bool) -> None:
         """An entry was applied. `led`: its own leader lives, and said that the entry is committed."""
@@ -98,6 +105,11 @@ class TermTails:
         late = [start for told_ms, start, _ in self._told if heard_ms - told_ms < _ON_ITS_WAY_MS]
         if late:
             self._tails.append((late[0], self._told[-1][2]))
+
+    def succeeded(self, now_ms: int) -> None:
+        """This replica is the next leader."""
+        told = self._told
+        self.relaying = range(told[0][1], told[-1][2]) if told and now_ms - told[-1][0] <= LOSS_MS else range(0)
 
     def close(self) -> None:
         """The newest leader is gone: what it has not answered it will not answer."""
@@ -135,6 +147,8 @@ class Unheard:
         self._entries: list[_Entry] = []
         self._repeated: dict[int, Answer] = {}
         """Position → the answer to the newest repeat of its message."""
+        self._cut: deque[range] = deque([tails.relaying], maxlen=_CUT_MAX)
+        """Positions whose answers may have ended with the process that relayed them."""
         self._pruned_ms = 0
 
     def at_entry(self, position: int, now_ms: int) -> None:
@@ -150,12 +164,21 @@ class Unheard:
         """Records of the entry that grows, and their pending answers."""
         self._entries[-1].ranges.append((first, end, answer))
 
-    def suspects(self, key: int, newest: int, applied_end: int, now_ms: int) -> list[Suspect]:
+    def cut_off(self, through: Callable[[object], bool], now_ms: int) -> None:
+        """A connection that relayed answers has ended; `through` says of an answer's `reply` whether it goes there."""
+        self._cut.extend(
+            range(first, end)
+            for entry in self._entries
+            for first, end, answer in entry.ranges
+            if (answer.told_ms is None or now_ms - answer.told_ms <= _ON_ITS_WAY_MS) and through(answer.reply)
+        )
+
+    def suspects(self, key: int, newest: int, applied_end: int, now_ms: int, *, relayed: bool) -> list[Suspect]:
         """The messages with this id key that may be sent again, the oldest first."""
         found = [
             Suspect(position, silent_ms)
             for position in (*self._earlier.pop(key, ()), newest)
-            if (silent_ms := self._silent_until(position, applied_end, now_ms))
+            if (silent_ms := self._silent_until(position, applied_end, now_ms, relayed))
         ]
         earlier = [each.position for each in found if each.position != newest]
         if earlier:
@@ -170,11 +193,13 @@ class Unheard:
         """A repeat came: from now on its client waits for this message's answer."""
         self._repeated[position] = answer
 
-    def _silent_until(self, position: int, applied_end: int, now_ms: int) -> float:
+    def _silent_until(self, position: int, applied_end: int, now_ms: int, relayed: bool) -> float:
         """See `Suspect.silent_ms`; 0: the client heard in time, or does not listen."""
         answer: Answer | RunAnswer | None = self._repeated.get(position)
         asked_ms = now_ms
         if answer is None:
+            if relayed and self._is_cut(position):
+                return math.inf
             if position < self._began:
                 return math.inf if position >= applied_end or position in self._tails else 0
             entry = self._entry_at(position)
@@ -191,6 +216,9 @@ class Unheard:
         if told_ms < 0 or answer.failed or (reply.lost and now_ms - told_ms <= LOSS_MS):
             return math.inf
         return told_ms if told_ms - asked_ms >= PATIENCE_MS else 0
+
+    def _is_cut(self, position: int) -> bool:
+        return any(position in each for each in self._cut)
 
     def _entry_at(self, position: int) -> _Entry | None:
         at = bisect_right(self._entries, position, key=_position_of)
@@ -209,7 +237,7 @@ class Unheard:
             return
         del entries[:count]
         gone = range(self._began, entries[0].position) if entries else range(self._began, 1 << 62)
-        self._repeated = {at: each for at, each in self._repeated.items() if at not in gone}
+        self._repeated = {at: each for at, each in self._repeated.items() if at not in gone or self._is_cut(at)}
         self._earlier = {key: each for key, each in self._earlier.items() if each[-1] not in gone}
 
 

@@ -62,6 +62,7 @@ CHANGES: Mapping[int, Word] = {
 REFUSED_HERE: Mapping[int, Mapping[str, object]] = {
     Code.CHANGE_GROUP_MEMBERS: {"group": "broker-a", "action": "add-learner", "node": "n9", "peerAddr": "10.0.0.9:1"},
     Code.TRANSFER_GROUP_LEADER: {"group": "broker-a", "node": "n9"},
+    Code.REMOVE_GROUP: {"group": "b"},
     Code.CREATE_GROUP: {"group": "b", "node": "n0", "peers": "n0-10.0.0.1:1", "cluster": "C"},
     Code.JOIN_GROUP: {
         "cluster": "DefaultCluster",

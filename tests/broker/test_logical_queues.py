@@ -18,7 +18,7 @@ from broker.server.request import Refused
 from trimq import Client, Message, Queue, Received, Start, Tag
 from trimq.backup.cluster import look
 from trimq.cli.admin.session import Session
-from trimq.cli.admin.spread import Drain, Placement, even_shares
+from trimq.cli.admin.spread import Drain, Placement, even_shares, remove_group
 from trimq.client.model import from_ms
 from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, BrokerError, NoRoute
@@ -27,7 +27,9 @@ from trimq.remoting.client import open_remoting_client
 from trimq.sim import SimSettings, Simulation, run_simulation
 from trimq.sim.cluster import CLIENT_IP, NAMESRV, SimClock
 from trimq.wire.body.route import MappingDetail, MappingItem, TopicRouteData
-from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.body.stats import TopicStatsTable
+from trimq.wire.body.topic_config import TopicConfig
+from trimq.wire.codes import LanguageCode, RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import CreateTopicHeader
 from trimq.wire.headers.send import SendHeader
@@ -200,13 +202,79 @@ async def test_a_send_that_is_repeated_after_a_move_is_stored_once(site: Site) -
 async def test_a_client_that_knows_no_logical_queues_sees_plain_ones_at_any_group(site: Site) -> None:
     await site.place(B, C)
     answer = await site.session.ask_namesrv(RequestCode.GET_ROUTEINFO_BY_TOPIC, {"topic": "T"})
-    (queues,) = TopicRouteData.from_json(answer.body).queueDatas
-    assert (queues.brokerName, queues.writeQueueNums) == (LOGICAL_GROUP, 2)
+    queues = TopicRouteData.from_json(answer.body).queueDatas
+    assert queues[0].brokerName == LOGICAL_GROUP
+    assert [(each.readQueueNums, each.writeQueueNums) for each in queues] == [(2, 2), (0, 2), (0, 2)]
     await trio.sleep(1)
     for number, group in enumerate((A, B, C)):
         send = foreign(number)
         ext = (await site.ask(group, send.code, send.ext, send.body)).ext
         assert (ext["queueId"], ext["queueOffset"]) == ("0", str(number))
+
+
+@pytest.mark.parametrize("dies", [A, B], ids=["the group that passed it on", "the home"])
+def test_an_answer_that_may_have_died_on_its_way_excuses_one_resend(dies: str) -> None:
+    async def test(site: Site) -> None:
+        async def send() -> str:
+            return (await site.ask(A, foreign(0).code, foreign(0).ext, b"0")).ext["queueOffset"]
+
+        await site.place(B)
+        await trio.sleep(1)
+        answer = await site.session.ask_namesrv(RequestCode.GET_ROUTEINFO_BY_TOPIC, {"topic": "T"})
+        assert len({each.brokerAddrs[0] for each in TopicRouteData.from_json(answer.body).brokerDatas[:3]}) == 3
+        leader = site.sim.leader(dies)
+        assert leader is not None
+        assert site.sim.leader(A) is not site.sim.leader(B)
+        assert await send() == "0"
+        await site.send([1])  # the followers hear that the first is committed
+        await leader.kill()
+        await trio.sleep(12)
+        assert [await send(), await send()] == ["0", "2"]
+
+    run(test, nodes=3)
+
+
+@simulated
+async def test_tools_see_the_last_time_of_a_moved_queue_and_where_it_went(site: Site) -> None:
+    async def last_time(group: str) -> list[int]:
+        answer = await site.ask(group, RequestCode.GET_TOPIC_STATS_INFO, {"topic": "T"})
+        return [each.lastUpdateTimestamp for each in TopicStatsTable.from_json(answer.body).offsetTable.values()]
+
+    async def shown_to_java() -> list[str]:
+        await trio.sleep(2)
+        ask = Command(code=RequestCode.GET_TOPIC_CONFIG, ext={"topic": "T"}, language=LanguageCode.JAVA)
+        detail = TopicConfig.from_json((await site.mq.instance.call(A, ask)).body).mappingDetail
+        assert isinstance(detail, MappingDetail)
+        return [each.bname for each in detail.hostedQueues.get(0, ())]
+
+    await site.send([0])
+    (stored,) = await last_time(A)
+    for group in (B, A):
+        await site.as_mqadmin(group, MappingItem(bname=A), MappingItem(bname=B, gen=1, logicOffset=-1))
+    assert await shown_to_java() == [A, B]
+    await site.place(C)
+    assert await shown_to_java() == []
+    assert await last_time(C) == [stored] != [0]
+    await site.ask(A, RequestCode.PURGE_TOPIC, {"topic": "T"})
+    assert "1 logical queues forgot" in (await site.ask(C, RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE, {})).remark
+
+
+@simulated
+async def test_only_a_drained_group_is_removed_and_the_others_go_on(site: Site) -> None:
+    await site.place(B)
+    await site.send([0])
+    with pytest.raises(BrokerError, match="first group of this process"):
+        await remove_group(site.session, A)
+    with pytest.raises(BadRequest, match="queue 0 moves"):
+        await remove_group(site.session, B)
+    await (await Drain.of(site.session, B)).close(preview=False)
+    with pytest.raises(BadRequest, match="1 messages"):
+        await remove_group(site.session, B)
+    await site.api.commit("G", Q, 1)
+    assert "leave its -c file out" in (await remove_group(site.session, B))[0]
+    assert sorted(await site.session.leaders()) == [A, C]
+    assert await site.send([1]) == [1]
+    assert await site.read() == [(1, 1)]
 
 
 def test_the_next_leader_finishes_a_move_that_was_broken_off(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -213,3 +213,13 @@ async def test_running_brokers_take_a_new_group_and_have_it_again_after_a_restar
             async with open_user(cluster.world, node.replica(1).address) as user:
                 (message,) = messages(await user.pull("T", 0, 0, hold_ms=0))
                 assert message.body == b"in the new group"
+        for node in cluster.nodes:
+            async with open_user(cluster.world, node.replica(1).address) as user:
+                assert (await user.ask(RequestCode.REMOVE_GROUP, {"group": "broker-x"})).ext["forgotten"] == "true"
+        await until(lambda: all(node.broker is not None and len(node.broker.replicas) == 1 for node in cluster.nodes))
+        await cluster.nodes[0].stop()
+        await cluster.nodes[0].start()
+        for node in cluster.nodes:
+            assert (await take(node)).code == ResponseCode.SUCCESS
+            assert node.replica(1).config.store_dir.endswith(".group-2"), "a new group, in a new folder"
+        await cluster.ready(1)

@@ -1,7 +1,7 @@
 """Logical queues under load, on three real nodes: `python -m tests.drills.moving_queues --help`.
 
 One producer and an ordered consumer work while a queue moves back and forth; then a group is added, and another one is
-drained. Prints one line of JSON, and ends with status 1 when a message was lost, doubled or swapped.
+drained and removed. Prints one line of JSON, and ends with status 1 when a message was lost, doubled or swapped.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.support.order_history import OrderHistory
 from tests.support.processes import local_cluster
 from trimq.cli.admin.group import create_group
 from trimq.cli.admin.session import Session, open_session
-from trimq.cli.admin.spread import Drain, Placement, even_shares
+from trimq.cli.admin.spread import Drain, Placement, even_shares, remove_group
 from trimq.errors import TrimqError
 from trimq.testing.local_cluster import LocalCluster
 from trimq.testing.status import wait_ready_blocking
@@ -37,6 +37,7 @@ class Drill:
         self.history = OrderHistory()
         self.sent: Counter[str] = Counter()
         self.sending = True
+        self.stored_in_removed = 0
         self.longest = 0.0
         """Between two messages of the moving queue at the consumer."""
         self._last = 0.0
@@ -107,10 +108,19 @@ class Drill:
         figures["first_message_in_new_group_s"] = trio.current_time() - began
 
         began = trio.current_time()
-        drain = await Drain.of(self.session, groups[0])
+        drain = await Drain.of(self.session, groups[1])
         await drain.close(preview=False)
         assert await drain.finish(120) == []
-        return figures | {"drained_s": trio.current_time() - began}
+        figures["drained_s"] = trio.current_time() - began
+        self.stored_in_removed = await self.stored(groups[1])
+
+        self.longest, began = 0.0, trio.current_time()
+        await remove_group(self.session, groups[1])
+        figures["removed_s"], before = trio.current_time() - began, self.history.processed
+        await trio.sleep(3)
+        assert (await self.mq.admin.route(TOPIC)).group(groups[1]) is None
+        figures["longest_pause_at_removal_ms"] = self.longest * 1000
+        return figures | {"consumed_after_removal": self.history.processed - before}
 
 
 async def drill(cluster: LocalCluster, rate: int, moves: int, kills: int) -> dict[str, float]:
@@ -130,7 +140,8 @@ async def drill(cluster: LocalCluster, rate: int, moves: int, kills: int) -> dic
         history, sent = work.history, work.sent.total()
         return figures | {
             "sent": sent,
-            "copied": sum([await work.stored(group) for group in (*cluster.groups, NEW)]) - sent,
+            "copied": sum([await work.stored(group) for group in (cluster.groups[0], NEW)], work.stored_in_removed)
+            - sent,
             "lost": sent - history.processed + history.redelivered,
             "doubled": history.redelivered,
             "swapped": len(history.swaps),

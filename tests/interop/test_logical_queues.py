@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 
 import pytest
+import trio
 
+import trimq
 from tests.interop import chromium, java_home
 from tests.interop.bench import Killer, bodies, cluster_for_clients, stored
 from tests.interop.foreign import CLIENTS, Program
@@ -16,6 +19,7 @@ from tests.interop.test_mqadmin import _ask
 from trimq.testing.local_cluster import LocalCluster
 
 TOPIC, COUNT, KILLS = "logical", 2_000, 3
+GO_SENDERS = 8
 Tool = Callable[[str], None]
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 
@@ -71,6 +75,7 @@ def test_java_keeps_its_order(module: str, cluster: LocalCluster, mqadmin: Tool,
         print(module, sent, read, "twice:", there.twice_in_one_group, "last offset:", last)
         assert there.bodies == set(bodies(COUNT))
         assert read["distinct"] == COUNT
+        assert not there.twice_in_one_group
         assert _in_order(there)
         for (_, queue), order in there.order.items():
             got = [each["body"] for each in consumer.of("got") if each["queue"] == queue]
@@ -90,5 +95,38 @@ def test_go_which_knows_no_logical_queues(cluster: LocalCluster, mqadmin: Tool, 
     with closing(Program(command, tmp_path, "push", namesrv, TOPIC, "readers", len(there.bodies), 120)) as consumer:
         read = consumer.until("done", 150)
     print("Go failed:", len(failed), "stored:", len(there.bodies), "twice:", there.twice_in_one_group)
+    print(Counter(error[:100] for error in producer.errors))
     assert there.bodies >= set(bodies(COUNT)) - failed
+    assert len(failed) <= KILLS * GO_SENDERS, "only a send that is under way during an election may run out of time"
     assert set(read["bodies"]) == there.bodies
+
+
+async def test_ours_notices_nothing(cluster: LocalCluster, mqadmin: Tool) -> None:
+    sent: list[str] = []
+    got: list[str] = []
+    over = trio.Event()
+
+    async def handle(message: trimq.Received) -> None:
+        got.append(message.body.decode())
+
+    async def operate() -> None:
+        await trio.to_thread.run_sync(disturb, cluster, mqadmin, lambda _: None)
+        over.set()
+
+    async with (
+        trimq.connect(cluster.namesrv_address) as mq,
+        mq.subscribe(TOPIC, group="readers", ordered=True, start=trimq.Start.FIRST) as consumer,
+        trio.open_nursery() as nursery,
+    ):
+        nursery.start_soon(consumer.run, handle)
+        nursery.start_soon(operate)
+        while not over.is_set():
+            sent.append(f"{len(sent) % 4}-{len(sent)}")
+            await mq.send(TOPIC, sent[-1], order_key=sent[-1][0])
+            await trio.sleep(0.01)
+        with trio.fail_after(120):
+            while not set(got) >= set(sent):  # noqa: ASYNC110  (a condition of many messages)
+                await trio.sleep(0.1)
+        consumer.stop()
+    print("ours sent:", len(sent), "delivered:", len(got))
+    assert sorted(got, key=lambda body: body[0]) == sorted(sent, key=lambda body: body[0])

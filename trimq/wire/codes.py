@@ -185,6 +185,7 @@ class RequestCode(IntEnum):
     RELEASE_PIECES = 9032
     """trimq extension: logical queues let go of what a group holds of them, once it is read."""
     LIST_LEFTOVERS = 9033
+    REMOVE_GROUP = 9034
     """trimq extension: what would be lost with a replica group."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051

@@ -353,10 +353,6 @@ class Upkeep(Feature):
             raise Refused(ResponseCode.SYSTEM_ERROR, f"retention failed: {error}") from None
         return request.success(remark=f"{removed} segments removed")
 
-    async def expired_index(self, request: Request) -> bytes:
-        """Code 306."""
-        return request.success(remark="nothing to do: the index follows the log by itself")
-
     async def unused_topics(self, request: Request) -> bytes:
         """Code 316."""
         return request.success(remark="nothing to do: a deleted topic's queues go with it")

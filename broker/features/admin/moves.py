@@ -55,7 +55,9 @@ AGAIN_S = 0.2
 """Between two attempts at a hand-over."""
 TIDY_S = 10.0
 DECIDE_MS = 20_000
-"""mqadmin has so long to say where the offsets go on."""
+"""mqadmin has so long to say where the offsets go on ..."""
+DECIDE_UNREAD_MS = 120_000
+"""... and so long where no consumer waits for it."""
 
 
 class _Reader(Body, frozen=True, kw_only=True):
@@ -200,6 +202,14 @@ class Moves(Feature):
         if chains and not unread and not header.preview:
             await self._intake.apply([info.changed(info.mapping.with_chains(chains))])
         return request.success({"unread": str(unread), "by": ", ".join(sorted(behind)) or "any consumer group"})
+
+    async def tidy(self, request: Request) -> bytes:
+        """Code 306: forget the pieces whose messages have expired, without waiting for the next round."""
+        topics = list(self._state.topics.logical) if self._replicator.is_ready else []
+        shorter = sum([await self._drop_expired(topic) for topic in topics])
+        if not shorter:
+            return request.success(remark="nothing to do: the index follows the log by itself")
+        return request.success(remark=f"{shorter} logical queues forgot expired pieces")
 
     async def leftovers(self, request: Request) -> bytes:
         """Code 9033: what would be lost with this group, beside sealed pieces; a list of sentences."""
@@ -365,24 +375,27 @@ class Moves(Feature):
     async def _decide(self, topic: str) -> None:
         """Say where the offsets go on, for an mqadmin that was broken off."""
         info = await self._homes.topic(topic)
+        patience_ms = DECIDE_MS if info.tid in self._queues.pulled else DECIDE_UNREAD_MS
         overdue = {
             queue: decided(chain)
             for queue, chain in info.mapping.at_home.items()
-            if chain[-1].start == UNDECIDED and abs(self._clock.wall_ms() - chain[-2].sealed_ms) >= DECIDE_MS
+            if chain[-1].start == UNDECIDED and abs(self._clock.wall_ms() - chain[-2].sealed_ms) >= patience_ms
         }
         if overdue:
             await self._intake.apply([info.changed(info.mapping.with_chains(overdue))])
 
-    async def _drop_expired(self, topic: str) -> None:
-        """Chains begin with their first piece that still has a message."""
+    async def _drop_expired(self, topic: str) -> int:
+        """Chains begin with their first piece that still has a message. Returns how many became shorter."""
         info = await self._homes.topic(topic)
         shorter: dict[int, Chain] = {}
         for queue, chain in info.mapping.at_home.items():
             gone = chain.index((await self._queues.first_with(topic, chain))[0])
             if any(piece.size for piece in chain[:gone]):  # else nothing has expired, and the queue may be young
                 shorter[queue] = chain[gone:]
-        if shorter and await self._homes.topic(topic) is info:
-            await self._intake.apply([info.changed(info.mapping.with_chains(shorter))])
+        if not shorter or await self._homes.topic(topic) is not info:
+            return 0
+        await self._intake.apply([info.changed(info.mapping.with_chains(shorter))])
+        return len(shorter)
 
 
 def _started(queue: int, chain: Chain, item: MappingItem) -> Chain:

@@ -13,7 +13,7 @@ cluster, group): an answer here opens nothing by itself.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+from typing import Protocol
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.replication.base import ChangeKind, ChangeRefused, MembershipChange, TransferFailed
@@ -30,18 +30,28 @@ from trimq.wire.headers.group import (
     JoinGroupHeader,
     JoinGroupResponse,
     PromoteMasterHeader,
+    RemoveGroupHeader,
     SetStrategyHeader,
     TransferLeaderHeader,
     TrustLogHeader,
 )
 
-__all__ = ["MasterSlaveAdmin", "ReplicationAdmin", "TakeGroup"]
+__all__ = ["Hosting", "MasterSlaveAdmin", "ReplicationAdmin"]
 
 
 log = logging.getLogger(__name__)
 
-TakeGroup = Callable[[CreateGroupHeader], Awaitable[str]]
-"""Makes the process take a replica of a new group; returns its client address. Raises `Refused`."""
+
+class Hosting(Protocol):
+    """The process, as far as groups come and go by command. Both raise `Refused`."""
+
+    async def take(self, header: CreateGroupHeader) -> str:
+        """Open a replica of a new group; returns its client address."""
+        ...
+
+    async def remove(self, header: RemoveGroupHeader) -> bool:
+        """Close a replica. False: a configuration file names it, so the next start opens it again."""
+        ...
 
 
 class MasterSlaveAdmin(Feature):
@@ -119,10 +129,10 @@ class MasterSlaveAdmin(Feature):
 class ReplicationAdmin(Feature):
     """Serves one replica."""
 
-    def __init__(self, replica: ReplicaContext, take_group: TakeGroup | None) -> None:
+    def __init__(self, replica: ReplicaContext, hosting: Hosting | None) -> None:
         super().__init__(replica)
         self._group = self._config.broker_name
-        self._take_group = take_group
+        self._hosting = hosting
 
     async def change_members(self, request: Request) -> bytes:
         """Code 9002. SYSTEM_BUSY says that only time is missing: ask again."""
@@ -164,12 +174,21 @@ class ReplicationAdmin(Feature):
     async def create_group(self, request: Request) -> bytes:
         """Code 9004: any replica of the process may be asked."""
         header = CreateGroupHeader.from_ext(request.ext)
-        if self._take_group is None:
+        if self._hosting is None:
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,
                 "this process takes no further groups by command: give it another -c file and restart it",
             )
-        return request.success({"addr": await self._take_group(header)})
+        return request.success({"addr": await self._hosting.take(header)})
+
+    async def remove_group(self, request: Request) -> bytes:
+        """Code 9034, at each replica of the group."""
+        header = RemoveGroupHeader.from_ext(request.ext)
+        self._check_group(header.group)
+        if self._hosting is None:
+            raise Refused(ResponseCode.ILLEGAL_OPERATION, "this process closes no group by command: stop it")
+        forgotten = await self._hosting.remove(header)
+        return request.success({"store": self._config.store_dir, "forgotten": str(forgotten).lower()})
 
     def _check_group(self, group: str) -> None:
         if group != self._group:

@@ -128,6 +128,7 @@ def admin_routes(serving: Administration, lane: Lane, allowed: Sequence[str]) ->
         Code.GROUP_STATUS: slow(broker.status, lane, right=LOOK),
         Code.CHANGE_GROUP_MEMBERS: slow(local(serving.replication.change_members), lane, leader),
         Code.TRANSFER_GROUP_LEADER: slow(local(serving.replication.transfer), lane, leader),
+        Code.REMOVE_GROUP: slow(local(serving.replication.remove_group), lane),
         Code.CREATE_GROUP: slow(local(serving.replication.create_group), lane),
         # brokers sign with innerClientAuthenticationCredentials
         Code.JOIN_GROUP: slow(serving.replicas.join, lane, leader),
@@ -139,7 +140,7 @@ def admin_routes(serving: Administration, lane: Lane, allowed: Sequence[str]) ->
         Code.GET_BROKER_HA_STATUS: slow(inspection.replication, lane, right=LOOK),
         Code.GET_BROKER_EPOCH_CACHE: slow(inspection.epochs, lane, right=LOOK),
         Code.DELETE_EXPIRED_COMMITLOG: slow(local(upkeep.expired_log), lane),
-        Code.CLEAN_EXPIRED_CONSUMEQUEUE: slow(local(upkeep.expired_index), lane),
+        Code.CLEAN_EXPIRED_CONSUMEQUEUE: slow(local(serving.moves.tidy), lane),
         Code.CLEAN_UNUSED_TOPIC: slow(local(upkeep.unused_topics), lane),
         # accounts
         Code.AUTH_CREATE_USER: slow(local(accounts.create_user), lane, leader),

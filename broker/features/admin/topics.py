@@ -17,6 +17,7 @@ import msgspec
 from broker.auth.accounts import TOPIC
 from broker.features.admin.wire_forms import data_version, mapping_detail, mapping_infos, topic_config
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.logical_queues import Homes, LogicalQueues
 from broker.features.retention import Limits, TopicRetention
 from broker.log.metadata_ops import create_topic
 from broker.metadata.ops import ConfigPut, LogicalTopicPut, Op, TopicDel, key_of
@@ -58,8 +59,17 @@ ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
 class TopicAdmin(Feature):
     """Administers the topics of one replica group."""
 
-    def __init__(self, replica: ReplicaContext, registration: Registration, retention: TopicRetention) -> None:
+    def __init__(
+        self,
+        replica: ReplicaContext,
+        registration: Registration,
+        retention: TopicRetention,
+        homes: Homes,
+        logical: LogicalQueues,
+    ) -> None:
         super().__init__(replica)
+        self._homes = homes
+        self._logical = logical
         self._registration = registration
         self._retention = retention
 
@@ -213,7 +223,8 @@ class TopicAdmin(Feature):
         info = self._topic(request)
         config = topic_config(info)
         if isinstance(info, LogicalTopicPut):
-            config = msgspec.structs.replace(config, mappingDetail=mapping_detail(info))
+            homes = (await self._homes.route(info.name)).homes() if request.command.is_of_java_5 else None
+            config = msgspec.structs.replace(config, mappingDetail=mapping_detail(info, homes))
         return request.success(body=config.to_json())
 
     async def statistics(self, request: Request) -> bytes:
@@ -221,10 +232,11 @@ class TopicAdmin(Feature):
         await self._replicator.barrier()
         info = self._topic(request)
         table: dict[MQ, TopicOffset] = {}
+        earlier = await self._logical.sealed_times(info) if isinstance(info, LogicalTopicPut) else {}
         for queue in range(max(info.read_queues, info.write_queues)):
             key = key_of(info.tid, queue)
             low, end = self._store.queues.first_offset(key), self._store.queues.next_offset(key)
-            stored = await self._store.store_time(key, end - 1) if end > low else 0
+            stored = await self._store.store_time(key, end - 1) if end > low else earlier.get(queue, 0)
             mq = MQ(brokerName=self._config.broker_name, queueId=queue, topic=info.name)
             table[mq] = TopicOffset(lastUpdateTimestamp=stored, maxOffset=end, minOffset=low)
         if isinstance(info, LogicalTopicPut) and not request.command.is_of_java_5:  # Java's tools convert by themselves

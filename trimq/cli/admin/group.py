@@ -518,6 +518,7 @@ command = LazyGroup(
     entries={
         "list": Entry("trimq.cli.admin.group:list_groups", "Groups, their replicas, who leads, who lags."),
         "create": Entry("trimq.cli.admin.group:create", "Let running brokers take a new group."),
+        "remove": Entry("trimq.cli.admin.spread:remove", "Close a drained group; its processes go on."),
         "drain": Entry("trimq.cli.admin.spread:drain", "Empty a group, so that it can be stopped for good."),
         "add-replica": Entry("trimq.cli.admin.group:add_replica", "Add a replica, as a learner."),
         "promote-learner": Entry("trimq.cli.admin.group:promote_learner", "Make a learner a voter."),

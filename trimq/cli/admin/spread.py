@@ -1,4 +1,4 @@
-"""`trimq admin topic` and `group drain`: logical queues over replica groups that come and go.
+"""`trimq admin topic`, `group drain` and `group remove`: logical queues over replica groups that come and go.
 
 The commands keep no state. Each looks at what the groups have and asks for what is missing, and the brokers finish
 every move that has begun: so a command that was broken off is simply run again.
@@ -23,11 +23,13 @@ from trimq.wire.body.route import MappingDetail, MappingItem
 from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX, MoveQueues, TopicConfig, TopicConfigTable
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import CreateTopicHeader
+from trimq.wire.headers.group import RemoveGroupHeader
 
-__all__ = ["Drain", "Placement", "drain", "even_shares", "topic"]
+__all__ = ["Drain", "Placement", "drain", "even_shares", "remove", "remove_group", "topic"]
 
 _READ, _WRITE = 4, 2
 AGAIN_S = 0.25
+GONE_S = 30.0
 QUIET_S = 35.0
 """Producers of plain topics go by routes that are up to 30 s old."""
 
@@ -269,6 +271,34 @@ class Drain:
         return address
 
 
+async def remove_group(session: Session, group: str, *, force: bool = False, preview: bool = False) -> list[str]:
+    """Close the replicas of a drained group, and wait until the routes are without it. Says what stays of each."""
+    known = (await session.cluster()).brokerAddrTable
+    if group not in known:
+        raise NoRoute(f"there is no replica group {group}", advice=f"known: {', '.join(known)}")
+    addresses = [address for _, address in sorted(known[group].brokerAddrs.items(), reverse=True)]  # the leader last
+    stays = []
+    for address in addresses:
+        header = RemoveGroupHeader(group=group, preview=True)
+        said = (await session.ask(address, RequestCode.REMOVE_GROUP, header.to_ext())).ext
+        advice = "" if said["forgotten"] == "true" else "; leave its -c file out at the next start"
+        stays.append(f"{address}: its files stay in {said['store']}{advice}")
+    if not force:
+        work = await Drain.of(session, group)
+        left = await work.close(preview=True) or await work.left()
+        if left or (not preview and (left := await work.finish(QUIET_S + 5))):
+            raise BadRequest(f"{group} is not drained: {'; '.join(left)}", advice=f"trimq admin group drain -g {group}")
+    if preview:
+        return stays
+    for address in addresses:
+        await session.ask(address, RequestCode.REMOVE_GROUP, RemoveGroupHeader(group=group).to_ext())
+    with trio.move_on_after(GONE_S):
+        while group in (await session.cluster()).brokerAddrTable:  # noqa: ASYNC110  (another process)
+            await trio.sleep(AGAIN_S)
+        return stays
+    raise BadRequest(f"{group} is still in the routes", advice="a replica may have come back: repeat with --force")
+
+
 @click.group("topic")
 def topic() -> None:
     """Topics with logical queues, which move between replica groups without a message being copied."""
@@ -393,8 +423,31 @@ def drain(namesrv: str, group: str, to: Sequence[str], wait: float, yes: bool, a
         elif not yes:
             click.echo("\n".join([*(f"left now: {each}" for each in left), "nothing was changed: --yes does it"]))
         elif not left:
-            click.echo(f"{group} is drained after {trio.current_time() - began:.1f} s: it can be stopped")
+            click.echo(f"{group} is drained after {trio.current_time() - began:.1f} s: it can be stopped or removed")
         if yes and left:
             fail(f"{group} is not drained, keep it running: {'; '.join(left)}")
+
+    run_async(run)
+
+
+@click.command("remove")
+@namesrv_option
+@click.option("-g", "--group", required=True, metavar="NAME", help="The replica group (brokerName).")
+@click.option("--force", is_flag=True, help="Do not check that it is drained: for replicas that a removal has missed.")
+@_yes
+@json_option
+def remove(namesrv: str, group: str, force: bool, yes: bool, as_json: bool) -> None:
+    """Close a drained replica group, while its processes go on with their other groups.
+
+    No file is deleted. If the group has plain topics, the command watches them for 35 s first.
+    """
+
+    async def run() -> None:
+        async with open_session(namesrv) as session:
+            stays = await remove_group(session, group, force=force, preview=not yes)
+        if as_json:
+            print_json({"group": group, "replicas": stays, "removed": yes})
+        else:
+            click.echo("\n".join([*stays, f"{group} is removed" if yes else "nothing was changed: --yes does it"]))
 
     run_async(run)

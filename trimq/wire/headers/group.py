@@ -13,6 +13,7 @@ __all__ = [
     "JoinGroupHeader",
     "JoinGroupResponse",
     "PromoteMasterHeader",
+    "RemoveGroupHeader",
     "SetStrategyHeader",
     "TransferLeaderHeader",
     "TrustLogHeader",
@@ -67,6 +68,13 @@ class TransferLeaderHeader(Header, frozen=True, kw_only=True):
     group: str
     node: str = ""
     """The new leader; empty: the best replica."""
+
+
+class RemoveGroupHeader(Header, frozen=True, kw_only=True):
+    """Code 9034: this broker process closes its replica of a group."""
+
+    group: str
+    preview: bool = False
 
 
 class CreateGroupHeader(Header, frozen=True, kw_only=True):
