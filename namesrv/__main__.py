@@ -78,10 +78,13 @@ def main(argv: Sequence[str] | None = None) -> None:
         log.warning("configuration: %s", notice, extra={"file": str(arguments.config)})
     if arguments.port is not None:
         config = replace(config, listen_port=arguments.port)
+    why = ""
     try:
         trio.run(_run, config, KVFile(Path(config.kv_config_path).expanduser()))
     except* (OSError, ValueError) as group:
-        sys.exit(f"namesrv: {_why_not(first_cause(group), config)}")
+        why = _why_not(first_cause(group), config)
+    if why:  # not above: early versions of Python 3.11 put what `except*` raises into a group
+        sys.exit(f"namesrv: {why}")
 
 
 if __name__ == "__main__":
