@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from broker.metadata.groups import KEYS, PRIORITY_FACTOR, GroupInfo, settings_of
 from broker.metadata.ops import LogicalTopicPut, Scalar
-from broker.metadata.queue_mapping import OPEN, UNDECIDED, decided
+from broker.metadata.queue_mapping import UNDECIDED, decided
 from broker.metadata.state import GroupState
 from broker.metadata.topics import TopicInfo
 from broker.replication.base import Replicator
@@ -55,8 +55,8 @@ def mapping_infos(state: GroupState) -> dict[str, MappingInfo]:
 def mapping_detail(info: LogicalTopicPut, homes: Mapping[int, str] | None = None) -> MappingDetail:
     """Their chains.
 
-    Java's tools, for which the `homes` of all queues are given, get no sizes. As in RocketMQ they also see the queues
-    that they moved away, until these move on: the last two pieces, since the groups of older ones may be gone.
+    Java's tools, for which the `homes` of all queues are given, also see the queues that they moved away, until
+    these move on, as in RocketMQ: the last two pieces, since the groups of older ones may be gone.
     """
     mapping = info.mapping
     given = {
@@ -65,16 +65,7 @@ def mapping_detail(info: LogicalTopicPut, homes: Mapping[int, str] | None = None
         if homes and chain[-1].start == UNDECIDED and chain[-1].group == homes.get(queue)
     }
     hosted = {
-        queue: [
-            MappingItem(
-                bname=p.group,
-                gen=p.generation,
-                logicOffset=p.start,
-                queueId=p.queue,
-                endOffset=p.size if homes is None else OPEN,
-            )
-            for p in chain
-        ]
+        queue: [MappingItem(bname=p.group, gen=p.generation, logicOffset=p.start, queueId=p.queue) for p in chain]
         for queue, chain in {**given, **mapping.at_home}.items()
     }
     return MappingDetail(
