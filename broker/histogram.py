@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections import deque
 from dataclasses import dataclass
 from itertools import accumulate
+from typing import Final
 
-__all__ = ["COMMIT_S", "COUNTS", "DISK_S", "LATE_S", "Histogram", "Timings"]
+__all__ = ["COMMIT_S", "COUNTS", "DISK_S", "LATE_S", "Histogram", "PutTimes", "Timings"]
 
 DISK_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
 COMMIT_S = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
@@ -62,3 +63,42 @@ class Timings:
     """Messages of such a batch."""
     late: Histogram
     """Seconds by which the process came late to its regular tick."""
+
+
+TIME_CLASSES: Final = {
+    "<=0ms": 1, "0~10ms": 10, "10~50ms": 50, "50~100ms": 100, "100~200ms": 200, "200~500ms": 500, "500ms~1s": 1_000,
+    "1~2s": 2_000, "2~3s": 3_000, "3~4s": 4_000, "4~5s": 5_000, "5~10s": 10_000, "10s~": 1 << 63,
+}  # fmt: skip
+"""RocketMQ's names of how long a message took to be stored → below so many milliseconds."""
+_BOUNDS: Final = tuple(TIME_CLASSES.values())
+
+
+class PutTimes:
+    """How long messages took until their entry was acknowledged."""
+
+    def __init__(self) -> None:
+        self.longest_ms = 0
+        self.commits, self.batches = Histogram(COMMIT_S), Histogram(COUNTS)
+        """Seconds from a batch's first message until it was acknowledged, and its messages."""
+        self._minute = 0
+        self._counts = self._before = [0] * len(_BOUNDS)
+
+    def add(self, count: int, took_ms: int, now_ms: int) -> None:
+        """One batch: its messages, and milliseconds since it was opened."""
+        self.commits.add(took_ms / 1000)
+        self.batches.add(count)
+        self._turn(now_ms)
+        self._counts[bisect_right(_BOUNDS, took_ms)] += count
+        self.longest_ms = max(self.longest_ms, took_ms)
+
+    def last_minute(self, now_ms: int) -> dict[str, int]:
+        """Messages by class, of the last minute that is over."""
+        self._turn(now_ms)
+        return dict(zip(TIME_CLASSES, self._before, strict=True))
+
+    def _turn(self, now_ms: int) -> None:
+        minute = now_ms // 60_000
+        if minute != self._minute:
+            nothing = [0] * len(_BOUNDS)
+            self._before = self._counts if minute == self._minute + 1 else nothing
+            self._counts, self._minute = nothing.copy(), minute

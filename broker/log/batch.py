@@ -1,4 +1,4 @@
-"""The open batch: collects admitted requests until they become the next log entry.
+"""The life of a batch: it collects admitted requests, is closed, is taken as an entry, is settled, is applied.
 
 The leader is the only appender, so a batch knows its index, its position and with it the position of every record while
 it grows: records are packed once, here, and never touched again. `BatchQueue` opens, closes and seals batches in order:
@@ -9,16 +9,23 @@ it grows: records are packed once, here, and never touched again. `BatchQueue` o
 - An entry never spans segments. A batch that might not fit the rest of a segment begins after a filler, which is
   decided when its first item arrives. Sizes of control payloads are counted by upper bounds until the batch closes.
 
+A `Term` has the batches that are not taken yet, and they end with it. `InFlight` is the one table of those that are
+entries, and serves all terms: what a leader proposed may still be committed after it was deposed, and its clients then
+hear so.
+
 Nothing here waits or knows what a record means.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
-from broker.metadata.ops import OwnRecords, ProducerRun, Producers, assemble, encode_op
+from broker.log.offset_commits import ROW_BYTES, ROWS_MAX, OffsetCommits, tell_all
+from broker.log.requests import Answer, RunAnswer, illegal, tell_trouble
+from broker.metadata.ops import Op, OwnRecords, ProducerRun, Producers, assemble, encode_op
+from broker.replication.base import OK, Busy, EntryFate, Fate, Outcome, Owner, Replies, Settled, TooFewInSync
 from broker.store.entry import (
     ENTRY_MAX_BYTES,
     HEADER_BYTES,
@@ -32,13 +39,28 @@ from broker.store.entry import (
 )
 
 if TYPE_CHECKING:
-    from broker.log.requests import Answer, RunAnswer
-    from broker.replication.base import Settled
+    from broker.histogram import PutTimes
+    from broker.log.leader_view import LeaderView
+    from broker.metadata.state import GroupState
+    from broker.replication.resends import Unheard
+    from trimq.env import Clock
 
-__all__ = ["CLOSE_BYTES", "CLOSE_RECORDS", "OWN_BYTES", "RUN_BYTES", "BatchQueue", "OpenBatch", "TooLarge"]
+__all__ = [
+    "CLOSE_BYTES",
+    "CLOSE_RECORDS",
+    "OWN_BYTES",
+    "RUN_BYTES",
+    "BatchQueue",
+    "InFlight",
+    "OpenBatch",
+    "Term",
+    "TooLarge",
+]
 
 CLOSE_BYTES: Final = 1 << 20
 CLOSE_RECORDS: Final = 1024
+QUEUED_BYTES_MAX: Final = 16 << 20
+"""Closed batches that wait for the replicator; above it requests are refused as busy."""
 
 _PAYLOAD_BYTES: Final = 64
 """Upper bound of what surrounds the ops of a payload, and the heads of the two ops below."""
@@ -299,3 +321,159 @@ class BatchQueue:
         """Continue after `last`, an entry that did not come from this queue. No batch may be waiting here."""
         assert not self.has_work, "records of the open batch carry their positions: it cannot move"
         self._index, self._end = last.index, last.end
+
+
+class Term:
+    """One leadership: what the leader decides with, and the batches that are not taken yet."""
+
+    def __init__(
+        self,
+        term: int,
+        view: LeaderView,
+        last: EntryId,
+        commits: OffsetCommits,
+        unheard: Unheard,
+        owner: Owner,
+        clock: Clock,
+        *,
+        lineage_tag: int,
+        segment_bytes: int,
+    ) -> None:
+        """Entries follow `last`."""
+        self.term = term
+        self.view = view
+        self.commits = commits
+        self.unheard = unheard
+        self.batches = BatchQueue(
+            lineage_tag=lineage_tag,
+            segment_bytes=segment_bytes,
+            term=term,
+            last=last,
+            log_time=self.now,
+            on_open=self._opened,
+            on_close=self._closing,
+        )
+        self._clock = clock
+        self._owner = owner
+
+    def now(self) -> int:
+        """Log time: the wall clock, never less than what was used before."""
+        view = self.view
+        now = self._clock.wall_ms()
+        if now > view.log_time:
+            view.log_time = now
+        return view.log_time
+
+    def reserve(self, size: int, count: int) -> OpenBatch:
+        """The batch that takes a request of `size` bytes and `count` records. Raises `Refused` or `Busy`."""
+        batches, owner = self.batches, self._owner
+        # Not asked for each message of the only batch: what is in flight moves with the batches.
+        asks = batches.current is None or batches.closed_bytes
+        if asks and (batches.closed_bytes > QUEUED_BYTES_MAX or not owner.has_room):
+            if owner.shortage:
+                raise TooFewInSync(owner.shortage)
+            raise Busy("too much is waiting to be replicated")
+        try:
+            return batches.reserve(size, count)
+        except TooLarge as problem:
+            raise illegal(f"too large for one entry: {problem}") from None
+
+    def add_ops(self, batch: OpenBatch, ops: Sequence[Op], encoded: Sequence[bytes]) -> None:
+        """Put ops into a batch that has room for them."""
+        self.now()
+        for op, raw in zip(ops, encoded, strict=True):
+            tell_all(self.commits.overtaken_by(op))
+            batch.add_op(raw)
+            self.view.apply(op)
+
+    def _opened(self, batch: OpenBatch) -> None:
+        self.view.at_entry(batch.index)
+        batch.opened_ms = self._clock.wall_ms()
+        self.unheard.at_entry(batch.position, max(batch.opened_ms, self.view.log_time))
+        self._owner.wake()
+
+    def _closing(self, batch: OpenBatch, room_bytes: int) -> None:
+        """Consumer offsets that are pending travel along."""
+        op, waiting = self.commits.take(room_bytes)
+        if op:
+            batch.add_op(op)
+            batch.when_applied += waiting
+
+
+class InFlight:
+    """The `Batches` of one replica: its entries that are on their way, in the order in which they were taken."""
+
+    def __init__(self, state: GroupState, clock: Clock, put_times: PutTimes) -> None:
+        self.term: Term | None = None
+        """Where the next ones come from."""
+        self._state = state
+        self._clock = clock
+        self._put_times = put_times
+        self._taken: deque[OpenBatch] = deque()
+        self._settled: deque[OpenBatch] = deque()
+        """Surely stored, and not applied here yet."""
+
+    @property
+    def unsettled(self) -> bool:
+        return bool(self._taken)
+
+    def of_term(self, term: int) -> Iterator[OpenBatch]:
+        """What was taken in a term, the oldest first."""
+        for batch in (*self._settled, *self._taken):
+            if batch.term == term:
+                yield batch
+
+    def has_work(self) -> bool:
+        term = self.term
+        return term is not None and (term.batches.has_work or term.commits.wants_entry)
+
+    @property
+    def full(self) -> bool:
+        return self.term is not None and self.term.batches.full
+
+    def take(self, prev: EntryId, commit: int, now_s: float, *, short: bool) -> Sequence[Entry]:
+        term = self.term
+        assert term is not None, "there is work"
+        if not term.batches.has_work:
+            term.batches.reserve(ROW_BYTES * min(len(term.commits), ROWS_MAX), 0)
+        entries, batch = term.batches.take(prev, commit)
+        batch.taken_s, batch.short = now_s, short
+        self._taken.append(batch)
+        return entries
+
+    def settle(self, fate: Fate) -> None:
+        taken, replies = self._taken, Replies()
+        while taken and (outcome := fate(taken[0])) is not None:
+            self.tell(taken.popleft(), outcome, replies)
+        replies.flush()
+
+    def tell(self, batch: OpenBatch, outcome: Outcome, replies: Replies) -> None:
+        """Answer everybody who waits to hear that the batch is stored, or that it is not."""
+        now = self._clock.wall_ms()
+        answers, batch.answers = batch.answers, []
+        if outcome.verdict is EntryFate.OK:
+            for answer, frame in answers:
+                answer.told_ms = now
+                replies.add(answer.reply, frame)
+        else:
+            tell_trouble(answers, outcome, replies, now)
+        for callback in batch.callbacks:
+            callback(outcome, replies)
+        if outcome.verdict in (EntryFate.OK, EntryFate.SHORT):
+            batch.settled = True
+            if batch.records:
+                self._put_times.add(len(batch.records), now - batch.opened_ms, now)
+            if batch.index > self._state.applied_index:
+                self._settled.append(batch)
+                return
+            outcome = OK
+        for callback in batch.when_applied:
+            callback(outcome, replies)
+
+    def applied(self, index: int) -> None:
+        """Entries up to `index` are applied."""
+        settled, replies = self._settled, Replies()
+        while settled and settled[0].index <= index:
+            for callback in settled.popleft().when_applied:
+                callback(OK, replies)
+        replies.flush()

@@ -42,8 +42,9 @@ from trimq.message.properties import get as get_property
 from trimq.message.record import Buffer, Record, unpack_record
 
 if TYPE_CHECKING:
+    from broker.log.batch import Term
     from broker.log.requests import Elements
-    from broker.log.terms import Term, Terms
+    from broker.log.terms import Terms
 
 __all__ = [
     "Held",

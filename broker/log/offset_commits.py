@@ -25,7 +25,6 @@ from broker.replication.base import EntryFate as Fate
 from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:
-    from broker.log.batch import OpenBatch
     from broker.log.leader_view import LeaderView
 
 __all__ = [
@@ -178,16 +177,16 @@ class OffsetCommits:
             case _:
                 return []
 
-    def fill(self, batch: OpenBatch, room_bytes: int) -> None:
-        """Let a batch that is about to close take pending rows along."""
+    def take(self, room_bytes: int) -> tuple[bytes, list[Settled]]:
+        """For a batch that is about to close: pending rows as an op, if any fit, and who waits until it is applied."""
         rows, waiting = self._pending.take(room_bytes)
-        if rows:
-            op = OffsetsPut(rows)
-            batch.add_op(encode_op(op))
-            batch.when_applied += waiting
-            self._view.apply(op)
         if not len(self._pending):
             self.due = False
+        if not rows:
+            return b"", []
+        op = OffsetsPut(rows)
+        self._view.apply(op)
+        return encode_op(op), waiting
 
     def drop(self, outcome: Outcome, replies: Replies) -> list[tuple[int, int, int]]:
         """The term is over. Answers waiting requests; returns the rows that were not confirmed (gid, key, offset)."""

@@ -37,10 +37,11 @@ __all__ = [
     "RunAnswer",
     "SendAnswers",
     "failure_frame",
+    "illegal",
     "leader_ext",
     "plain_ok",
     "refusal_frame",
-    "settle",
+    "tell_trouble",
 ]
 
 if TYPE_CHECKING:
@@ -240,16 +241,11 @@ def refusal_frame(answer: Answer, refused: Refused) -> bytes:
     return encode_response(answer.opaque, answer.serialize, refused.code, refused.ext, refused.remark)
 
 
-def settle(
+def tell_trouble(
     answers: Sequence[tuple[Answer | RunAnswer, bytes]], outcome: Outcome, replies: Replies, now_ms: int
 ) -> None:
-    """Hand every answer of an entry its frame."""
+    """Hand every answer its frame, of an entry whose outcome is not OK."""
     add = replies.add
-    if outcome.verdict is EntryFate.OK:
-        for answer, frame in answers:
-            answer.told_ms = now_ms
-            add(answer.reply, frame)
-        return
     for answer, _ in answers:
         answer.told_ms = now_ms if outcome.verdict is EntryFate.SHORT else -1
     for answer, frame in _one_by_one(answers):
@@ -277,3 +273,8 @@ def _short(frame: bytes, shortfall: Shortfall) -> bytes:
     cmd.code = _SHORT.get(shortfall, int(ResponseCode.SYSTEM_ERROR))
     cmd.remark = shortfall.value
     return encode(cmd)
+
+
+def illegal(remark: str) -> Refused:
+    """What is said to a message that cannot be stored as it is."""
+    return Refused(ResponseCode.MESSAGE_ILLEGAL, remark)

@@ -33,7 +33,7 @@ from functools import partial
 from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Final
 
-from broker.log.batch import CLOSE_RECORDS, OWN_BYTES, RUN_BYTES, OpenBatch
+from broker.log.batch import CLOSE_RECORDS, OWN_BYTES, RUN_BYTES, OpenBatch, Term
 from broker.log.dedup import (
     Held,
     Ids,
@@ -46,8 +46,17 @@ from broker.log.dedup import (
     stamped,
 )
 from broker.log.metadata_ops import check_ops, create_topic
-from broker.log.requests import MARK_BYTES, Answer, PutMessage, Refused, RunAnswer, failure_frame, refusal_frame
-from broker.log.terms import Term, Terms, illegal, told
+from broker.log.requests import (
+    MARK_BYTES,
+    Answer,
+    PutMessage,
+    Refused,
+    RunAnswer,
+    failure_frame,
+    illegal,
+    refusal_frame,
+)
+from broker.log.terms import Terms, told
 from broker.metadata.id_window import id_key
 from broker.metadata.ops import GroupDel, LogicalTopicPut, Op, ProducerRun, TopicDel, TopicPut, encode_op, key_of
 from broker.metadata.producers import (

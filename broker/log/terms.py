@@ -1,11 +1,8 @@
 """A replica's terms as the leader, seen from the log: when requests are admitted, and what becomes of them.
 
-`Terms` is the `EntrySource` that the replicator calls. `Term` is one leadership: what the leader decides with, and the
-batches that are not taken yet. What is admitted is decided by those who write into it (`sends`, `admission`).
-
-The life of a batch: it grows (`BatchQueue.current`), is closed, is taken as an entry (`InFlight`), is settled, is
-applied. A repeat of one of its messages may arrive at any of these moments: `answer_with` decides where its answer
-waits.
+`Terms` is the `EntrySource` that the replicator tells when a term begins and ends. What happens to batches within one
+stands in `batch.py`. A repeat of a message may arrive at any moment of its batch's life: `answer_with` decides where
+its answer waits.
 """
 
 from __future__ import annotations
@@ -17,31 +14,27 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
-from broker.log.batch import BatchQueue, OpenBatch, TooLarge
-from broker.log.in_flight import InFlight, Inherited, IntakeStatistics
+from broker.histogram import PutTimes
+from broker.log.batch import InFlight, OpenBatch, Term
 from broker.log.leader_view import LeaderView, QueueEnds
 from broker.log.metadata_ops import CreationRules
-from broker.log.offset_commits import ROW_BYTES, ROWS_MAX, OffsetCommits, ProvisionalOffsets, tell_all
-from broker.log.requests import NO_HOST, Answer, Refused, SendAnswers
+from broker.log.offset_commits import OffsetCommits, OffsetCounters, ProvisionalOffsets
+from broker.log.requests import NO_HOST, Answer, SendAnswers, failure_frame
 from broker.metadata.ops import queue_of, tid_of
-from broker.replication.base import NO_LEADER, Busy, EntryFate, NotLeader, Outcome, Replies, TooFewInSync
+from broker.replication.base import NO_LEADER, EntryFate, NotLeader, Outcome, Replies
 from broker.replication.resends import TermTails, Unheard
-from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:
-    from broker.metadata.ops import Op
     from broker.metadata.state import GroupState
-    from broker.replication.base import Fate, Owner, Settled
+    from broker.replication.base import Owner, Settled
     from broker.store.entry import Entry, EntryId
     from trimq.env import Clock
 
-__all__ = ["IntakeConfig", "LogView", "Term", "Terms", "illegal", "told"]
+__all__ = ["IntakeConfig", "IntakeStatistics", "LogView", "Terms", "told"]
 
 
 log = logging.getLogger(__name__)
 
-QUEUED_BYTES_MAX: Final = 16 << 20
-"""Closed batches that wait for the replicator; above it requests are refused as busy."""
 OFFSETS_DELAY_S: Final = 0.2
 """With no entry forming, one is formed for pending consumer offsets after so long."""
 SWEEP_S: Final = 1.5
@@ -86,64 +79,6 @@ class IntakeConfig:
     creation: CreationRules = field(default_factory=CreationRules)
 
 
-class Term:
-    """One leadership."""
-
-    def __init__(self, terms: Terms, term: int, view: LeaderView, last: EntryId, tails: TermTails) -> None:
-        """Entries follow `last`."""
-        self.term = term
-        self.view = view
-        self.commits = OffsetCommits(view, terms.statistics.offsets)
-        self.unheard = Unheard(last.end, tails, view.earlier)
-        self.batches = BatchQueue(
-            lineage_tag=terms.log.lineage,
-            segment_bytes=terms.log.segment_bytes,
-            term=term,
-            last=last,
-            log_time=self.now,
-            on_open=self._opened,
-            on_close=self.commits.fill,
-        )
-        self._clock = terms.clock
-        self._owner = terms.owner
-
-    def now(self) -> int:
-        """Log time: the wall clock, never less than what was used before."""
-        view = self.view
-        now = self._clock.wall_ms()
-        if now > view.log_time:
-            view.log_time = now
-        return view.log_time
-
-    def reserve(self, size: int, count: int) -> OpenBatch:
-        """The batch that takes a request of `size` bytes and `count` records. Raises `Refused` or `Busy`."""
-        batches, owner = self.batches, self._owner
-        # Not asked for each message of the only batch: what is in flight moves with the batches.
-        asks = batches.current is None or batches.closed_bytes
-        if asks and (batches.closed_bytes > QUEUED_BYTES_MAX or not owner.has_room):
-            if owner.shortage:
-                raise TooFewInSync(owner.shortage)
-            raise Busy("too much is waiting to be replicated")
-        try:
-            return batches.reserve(size, count)
-        except TooLarge as problem:
-            raise illegal(f"too large for one entry: {problem}") from None
-
-    def add_ops(self, batch: OpenBatch, ops: Sequence[Op], encoded: Sequence[bytes]) -> None:
-        """Put ops into a batch that has room for them."""
-        self.now()
-        for op, raw in zip(ops, encoded, strict=True):
-            tell_all(self.commits.overtaken_by(op))
-            batch.add_op(raw)
-            self.view.apply(op)
-
-    def _opened(self, batch: OpenBatch) -> None:
-        self.view.at_entry(batch.index)
-        batch.opened_ms = self._clock.wall_ms()
-        self.unheard.at_entry(batch.position, max(batch.opened_ms, self.view.log_time))
-        self._owner.wake()
-
-
 class Terms:
     """All terms of one replica. Used from the loop only."""
 
@@ -169,7 +104,7 @@ class Terms:
         self._scanned: LeaderView | None = None
         self._progressed: trio.Event | None = None
         self._offsets_wake = trio.Event()
-        self._in_flight = InFlight(state, clock, self.statistics.put_times)
+        self.in_flight = InFlight(state, clock, self.statistics.put_times)
         self._inherited = Inherited()
         self._tails = TermTails()
         state.on_applied.append(self._on_applied)
@@ -205,17 +140,28 @@ class Terms:
         view.catch_up()
         view.forget(self.state.applied_index)
         self._tails.close()
-        self.present = Term(self, term, view, last, self._tails)
+        self.present = self.in_flight.term = Term(
+            term,
+            view,
+            last,
+            OffsetCommits(view, self.statistics.offsets),
+            Unheard(last.end, self._tails, view.earlier),
+            self.owner,
+            self.clock,
+            lineage_tag=self.log.lineage,
+            segment_bytes=self.log.segment_bytes,
+        )
 
     def end_term(self) -> None:
         self._scanned = None
-        ended, self.present = self.present, None
+        ended = self.present
+        self.present = self.in_flight.term = None
         if ended is None:
             return
         replies, leader = Replies(), self.owner.leader
         lost, unknown = Outcome(EntryFate.LOST, leader), Outcome(EntryFate.UNKNOWN, leader)
         for batch in ended.batches.waiting:
-            self._in_flight.tell(batch, lost, replies)
+            self.in_flight.tell(batch, lost, replies)
         self._keep_provisional(ended, ended.commits.drop(lost, replies))
         for _ in range(2):
             self._inherited.sweep(unknown, replies)
@@ -223,32 +169,6 @@ class Terms:
         for each in self.on_end:
             each()
         self._progress()
-
-    def has_work(self) -> bool:
-        term = self.present
-        return term is not None and (term.batches.has_work or term.commits.wants_entry)
-
-    @property
-    def full(self) -> bool:
-        return self.present is not None and self.present.batches.full
-
-    def take(self, prev: EntryId, commit: int, now_s: float, *, short: bool) -> Sequence[Entry]:
-        term = self.leading
-        batches = term.batches
-        if not batches.has_work:
-            if not len(term.commits):
-                return ()
-            batches.reserve(ROW_BYTES * min(len(term.commits), ROWS_MAX), 0)
-        entries, batch = batches.take(prev, commit)
-        self._in_flight.take(batch, now_s, short=short)
-        return entries
-
-    @property
-    def unsettled(self) -> bool:
-        return self._in_flight.unsettled
-
-    def settle(self, fate: Fate) -> None:
-        self._in_flight.settle(fate)
 
     def rebase(self, prev: EntryId) -> None:
         self.leading.batches.rebase(prev)
@@ -278,7 +198,7 @@ class Terms:
         view = self._scanned if self.present is None else self.present.view
         if view is not None:
             view.forget(index)
-        self._in_flight.applied(index)
+        self.in_flight.applied(index)
         self._inherited.applied(end, now)
         self._progress()
 
@@ -286,7 +206,7 @@ class Terms:
 
     def _batches(self, term: Term) -> Sequence[OpenBatch]:
         """All batches of a term that are not applied yet."""
-        return (*self._in_flight.of_term(term.term), *term.batches.waiting)
+        return (*self.in_flight.of_term(term.term), *term.batches.waiting)
 
     def answer_with(self, position: int, answer: Answer, frame: bytes) -> None:
         """Send `frame` as soon as the message at `position` is committed, never earlier."""
@@ -377,6 +297,53 @@ def told(settled: Callable[[Outcome], None]) -> Settled:
     return tell
 
 
-def illegal(remark: str) -> Refused:
-    """What is said to a message that cannot be stored as it is."""
-    return Refused(ResponseCode.MESSAGE_ILLEGAL, remark)
+class Inherited:
+    """Repeats of messages whose first copy stands in an uncommitted entry that another leader wrote.
+
+    Nobody here will hear the fate of such an entry. The repeat is answered when the entry is applied, never earlier;
+    when that takes longer than one to two sweeps, or when this leadership ends first, its outcome is unknown.
+    """
+
+    __slots__ = ("_fresh", "_old")
+
+    def __init__(self) -> None:
+        self._fresh: list[tuple[int, Answer, bytes]] = []
+        self._old: list[tuple[int, Answer, bytes]] = []
+
+    def add(self, position: int, answer: Answer, frame: bytes) -> None:
+        self._fresh.append((position, answer, frame))
+
+    def applied(self, end: int, now_ms: int) -> None:
+        """Everything before `end` is applied."""
+        if not self._fresh and not self._old:
+            return
+        replies = Replies()
+        for waiting in (self._old, self._fresh):
+            for position, answer, frame in waiting:
+                if position < end:
+                    answer.told_ms = now_ms
+                    replies.add(answer.reply, frame)
+        replies.flush()
+        self._old = [each for each in self._old if each[0] >= end]
+        self._fresh = [each for each in self._fresh if each[0] >= end]
+
+    def sweep(self, unknown: Outcome, replies: Replies) -> None:
+        """Give up those that were here at the sweep before."""
+        for _, answer, _ in self._old:
+            answer.told_ms = -1
+            replies.add(answer.reply, failure_frame(answer, unknown))
+        self._old, self._fresh = self._fresh, []
+
+
+@dataclass(slots=True)
+class IntakeStatistics:
+    """Take a copy."""
+
+    stored: int = 0
+    duplicates: int = 0
+    same_ids: int = 0
+    """Messages stored although one with the same unique id was stored shortly before."""
+    stale: int = 0
+    out_of_sequence: int = 0
+    offsets: OffsetCounters = field(default_factory=OffsetCounters)
+    put_times: PutTimes = field(default_factory=PutTimes)

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 __all__ = [
     "NO_LEADER",
     "OK",
+    "Batches",
     "Busy",
     "ChangeKind",
     "ChangeRefused",
@@ -416,6 +417,37 @@ class Owner(Protocol):
         ...
 
 
+class Batches(Protocol):
+    """What a source has to propose, and what became of it. All synchronous."""
+
+    def has_work(self) -> bool:
+        """Is anything in the open batch?"""
+        ...
+
+    @property
+    def full(self) -> bool:
+        """Has the open batch reached its limit (1 MiB or 1,024 records)?"""
+        ...
+
+    def take(self, prev: EntryId, commit: int, now_s: float, *, short: bool) -> Sequence[Entry]:
+        """Close the open batch: (a filler and) an entry that chain onto `prev`, with `commit` as their hint.
+
+        `prev` is what the batch was opened on. The next batch opens on the last entry returned.
+        `now_s` and `short` come back in `Taken`.
+        """
+        ...
+
+    @property
+    def unsettled(self) -> bool:
+        """Was an entry taken whose fate is not known yet?"""
+        ...
+
+    def settle(self, fate: Fate) -> None:
+        """Ask for the fate of taken entries, those of earlier terms too, the oldest first and until one is not known.
+        Whoever waits for an entry is answered."""
+        ...
+
+
 class EntrySource(Protocol):
     """Forms entries out of requests. Implemented by the intake; called synchronously by the replicator's loop.
 
@@ -423,6 +455,9 @@ class EntrySource(Protocol):
     then `end_term`. `end_term` may come at any time after `scan` was started (also when `begin_term` never came), and
     is called exactly once per started scan; a cancelled `scan` leaves nothing to clean up but what `end_term` drops.
     """
+
+    @property
+    def in_flight(self) -> Batches: ...
 
     def attach(self, owner: Owner) -> None:
         """Called once, before anything else."""
@@ -442,33 +477,6 @@ class EntrySource(Protocol):
 
     def end_term(self) -> None:
         """Drop the view and the open batch: its requests are LOST. Entries that were taken wait on for their fate."""
-        ...
-
-    def has_work(self) -> bool:
-        """Is anything in the open batch?"""
-        ...
-
-    @property
-    def full(self) -> bool:
-        """Has the open batch reached its limit (1 MiB or 1,024 records)?"""
-        ...
-
-    def take(self, prev: EntryId, commit: int, now_s: float, *, short: bool) -> Sequence[Entry]:
-        """Close the open batch: (a filler and) an entry that chain onto `prev`, with `commit` as their hint.
-
-        `prev` is what the batch was opened on. The next batch opens on the last entry returned. May return nothing.
-        `now_s` and `short` come back in `Taken`.
-        """
-        ...
-
-    @property
-    def unsettled(self) -> bool:
-        """Was an entry taken whose fate is not known yet?"""
-        ...
-
-    def settle(self, fate: Fate) -> None:
-        """Ask for the fate of taken entries, those of earlier terms too, the oldest first and until one is not known.
-        Whoever waits for an entry is answered."""
         ...
 
     def flush(self) -> None:

@@ -264,10 +264,10 @@ class Leading:
         assert core is not None, "a leader has a core"
         if core.transferring:
             return  # the core takes nothing now, and what is taken from the source cannot be put back
-        while source.has_work() and (all_of_it or group.may_form(full=source.full)):
+        while source.in_flight.has_work() and (all_of_it or group.may_form(full=source.in_flight.full)):
             # A commit hint is taken for proof that the entry was on a disk: none of what is only written.
             hint = min(core.commit, self._store.log.durable.index)
-            entries = source.take(end_of(core), hint, trio.current_time(), short=short)
+            entries = source.in_flight.take(end_of(core), hint, trio.current_time(), short=short)
             if not entries:
                 break
             self.alone = entries[-1].record_count <= 1

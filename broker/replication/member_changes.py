@@ -312,7 +312,7 @@ class HandOver:
         self._source.flush()
         group.wake()
         with trio.move_on_after(FLUSH_S):
-            while self._leading.admitting and self._source.has_work():
+            while self._leading.admitting and self._source.in_flight.has_work():
                 await self._moved.wait()
 
     async def leave(self, group: RaftGroup, hint: LeaderHint) -> None:

@@ -132,21 +132,21 @@ class Settling:
 
     def settle(self, core: RaftCore | None, hint: LeaderHint) -> None:
         """Answer for all entries whose fate is known by now."""
-        if not self._source.unsettled:
+        if not self._source.in_flight.unsettled:
             return
         now = trio.current_time()
         if core is None:
-            self._source.settle(by_commit(lambda _: None, 0, now, hint))
+            self._source.in_flight.settle(by_commit(lambda _: None, 0, now, hint))
         elif self._rules.raft_only(core):
-            self._source.settle(by_commit(core.log.term_at, self.commit, now, hint))
+            self._source.in_flight.settle(by_commit(core.log.term_at, self.commit, now, hint))
         else:
             marks = core.acknowledged, core.durable
-            self._source.settle(lambda entry: put_status(self._config, entry, core.term, *marks, now, hint))
+            self._source.in_flight.settle(lambda entry: put_status(self._config, entry, core.term, *marks, now, hint))
 
     def give_up(self, hint: LeaderHint) -> None:
         """Nobody will learn any more what became of the entries."""
         unknown = Outcome(EntryFate.UNKNOWN, hint)
-        self._source.settle(lambda _: unknown)
+        self._source.in_flight.settle(lambda _: unknown)
 
 
 def by_commit(term_at: Callable[[int], int | None], commit: int, now: float, leader: LeaderHint) -> Fate:

@@ -323,7 +323,7 @@ class RaftReplicator:
     def wake(self) -> None:
         if self._gathering:
             self._due = True
-        elif self._group is not None and self._group.may_form(full=self._source.full):
+        elif self._group is not None and self._group.may_form(full=self._source.in_flight.full):
             self._group.wake()
 
     def gather(self) -> None:
@@ -373,7 +373,7 @@ class RaftReplicator:
     async def drain(self) -> None:
         """Stop admitting, wait until everything taken is settled, then hand over if another replica can lead."""
         self._turns.draining = True
-        while self._leading.admitting and (self._source.unsettled or self._source.has_work()):
+        while self._leading.admitting and (self._source.in_flight.unsettled or self._source.in_flight.has_work()):
             await self._moved.wait()
         if self._group is not None and self.leads and self._turns.plain and len(self.replicas.voters) > 1:
             await self._turns.hand_over.leave(self._group, self.leader)

@@ -9,8 +9,7 @@ import trio
 from prometheus_client.parser import text_string_to_metric_families
 from trio.testing import MockClock
 
-from broker.histogram import Histogram
-from broker.log.in_flight import PutTimes
+from broker.histogram import Histogram, PutTimes
 from broker.server.http_status import make_pages
 from broker.server.metrics import Counters, Family, Rates, counted, gauge, histogram, text_lines
 from broker.server.worker_pool import Lane

@@ -50,7 +50,7 @@ def stored(replica: Replica) -> int | None:
 def test_an_answer_comes_when_the_offset_is_applied_not_before(replica: Replica) -> None:
     client = Client()
     commit(replica, 5, client)
-    assert replica.intake.terms.has_work()
+    assert replica.intake.terms.in_flight.has_work()
     replica.take()
     replica.settle()
     assert client.got == []
@@ -61,7 +61,7 @@ def test_an_answer_comes_when_the_offset_is_applied_not_before(replica: Replica)
 
 def test_a_oneway_update_waits_for_an_entry_that_forms_anyway(replica: Replica) -> None:
     commit(replica, 5)
-    assert not replica.intake.terms.has_work()
+    assert not replica.intake.terms.in_flight.has_work()
     replica.put()
     (entry,) = replica.flush()
     assert decode_payload(entry.control)[1] == [OffsetsPut([(1, 1, 0, 5)])]
@@ -76,7 +76,7 @@ async def test_with_no_entry_forming_one_is_formed_after_200_ms(
         await nursery.start(replica.intake.run)
         commit(replica, 5)
         await trio.sleep(0.19)
-        assert not replica.intake.terms.has_work()
+        assert not replica.intake.terms.in_flight.has_work()
         await trio.sleep(0.02)
         (entry,) = replica.flush()
         assert entry.kind == EntryKind.METADATA
@@ -100,7 +100,7 @@ def test_negative_is_ignored(replica: Replica) -> None:
     client = Client()
     commit(replica, -1, client)
     assert [answer.code for answer in client.take()] == [0]
-    assert not replica.intake.terms.has_work()
+    assert not replica.intake.terms.in_flight.has_work()
     assert replica.intake.terms.statistics.offsets.ignored_negative == 1
 
 
@@ -122,7 +122,7 @@ def test_lower_is_taken_only_from_the_newest_puller_or_when_forced(replica: Repl
     replica.flush()
     commit(replica, 5, client)  # lower than applied
     assert [answer.code for answer in client.take()] == [0, 0]
-    assert not replica.intake.terms.has_work()
+    assert not replica.intake.terms.in_flight.has_work()
     assert replica.intake.terms.statistics.offsets.ignored_lower == 2
     commit(replica, 5, newest=True)
     assert replica.intake.view.offset(1, key_of(1, 0)) == 8
@@ -146,7 +146,7 @@ def test_the_same_offset_is_answered_when_it_is_applied(replica: Replica) -> Non
     assert len(client.take()) == 1
     commit(replica, 5, client)
     assert len(client.take()) == 1
-    assert not replica.intake.terms.has_work()
+    assert not replica.intake.terms.in_flight.has_work()
 
 
 def test_a_reset_sets_any_value_and_fences_until_a_pull_at_or_below_it(replica: Replica) -> None:

@@ -15,9 +15,8 @@ import trio
 from trio.testing import MockClock
 
 from broker.log.admission import Intake
-from broker.log.in_flight import IntakeStatistics
 from broker.log.requests import OutcomeUnknown, Refused
-from broker.log.terms import IntakeConfig
+from broker.log.terms import IntakeConfig, IntakeStatistics
 from broker.metadata.ops import key_of
 from broker.metadata.state import GroupState
 from broker.replication.base import Busy, NotLeader

@@ -73,7 +73,7 @@ def test_a_refused_send_leaves_nothing_behind(
     with pytest.raises(Refused) as refused:
         replica.put(Client(), **fields)
     assert refused.value.code == code
-    assert not replica.intake.terms.has_work()
+    assert not replica.intake.terms.in_flight.has_work()
     assert replica.intake.view.topic(b"orders") is None
 
 
@@ -220,4 +220,4 @@ def test_own_messages_of_several_topics_and_ops_are_one_entry(replica: Replica) 
     assert len(outcomes) == 1
     with pytest.raises(Refused):
         replica.intake.put_batch([message(topic=b"unknown", own=True)])
-    assert not replica.intake.terms.has_work()
+    assert not replica.intake.terms.in_flight.has_work()

@@ -124,6 +124,7 @@ class SmallSource:
 
     def __init__(self) -> None:
         self.owner: Owner | None = None
+        self.in_flight = self
         self.outcomes: dict[bytes, Outcome] = {}
         self.scanned: list[bytes] = []
         self.terms: list[int] = []

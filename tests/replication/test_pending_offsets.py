@@ -71,7 +71,7 @@ class Member:
         """The replicator's loop: whatever the intake has becomes an entry, committed and applied."""
         while True:
             await wait_all_tasks_blocked()
-            if self.intake.terms.has_work():
+            if self.intake.terms.in_flight.has_work():
                 self.replica.flush()
             else:
                 await trio.sleep(0.01)

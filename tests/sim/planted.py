@@ -24,7 +24,7 @@ import trimq.client.in_flight
 import trimq.client.queue_reader
 from broker.features.offsets import FirstOffset
 from broker.features.pop.choosing import PopChoosing
-from broker.log.in_flight import InFlight
+from broker.log.batch import InFlight
 from broker.log.leader_view import LeaderView
 from broker.log.offset_commits import OffsetCommits
 from broker.log.requests import plain_ok
@@ -33,7 +33,7 @@ from broker.metadata import producers
 from broker.metadata.offsets import Offsets
 from broker.metadata.producers import Producers
 from broker.replication.base import EntryFate as Fate
-from broker.replication.base import Outcome, Replies
+from broker.replication.base import Outcome
 from broker.replication.raft_events import Settling
 from broker.store.commit_log import CommitLog
 from broker.store.dispatch import Dispatcher
@@ -283,10 +283,10 @@ def _duplicate_answered_early() -> AbstractContextManager[None]:
 
 def _answered_when_proposed() -> AbstractContextManager[None]:
     def make(original: Any) -> Any:
-        def take(self: InFlight, batch: Any, now_s: float, *, short: bool) -> None:
-            replies = Replies()
-            self.tell(batch, Outcome(Fate.OK), replies)
-            replies.flush()
+        def take(self: InFlight, *given: Any, short: bool) -> Any:
+            entries = original(self, *given, short=short)
+            self.settle(lambda _: Outcome(Fate.OK))
+            return entries
 
         return take
 

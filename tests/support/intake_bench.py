@@ -227,15 +227,15 @@ class Replica:
     def take(self) -> list[Entry]:
         """The replicator takes everything there is."""
         out: list[Entry] = []
-        while self.intake.terms.has_work():
-            taken = self.intake.terms.take(self.log.last, self.state.applied_index, 0.0, short=False)
+        while self.intake.terms.in_flight.has_work():
+            taken = self.intake.terms.in_flight.take(self.log.last, self.state.applied_index, 0.0, short=False)
             self.log.entries += taken
             out += taken
         return out
 
     def settle(self, outcome: Outcome = OK) -> None:
         """Everything that was taken has this fate."""
-        self.intake.terms.settle(lambda _: outcome)
+        self.intake.terms.in_flight.settle(lambda _: outcome)
 
     def apply(self, up_to: int | None = None) -> None:
         """The dispatcher catches up."""
