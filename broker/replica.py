@@ -69,10 +69,8 @@ class _Front:
     def __init__(self) -> None:
         self.opened = trio.Event()
         self._wired: Wired | None = None
-
-    def on_frames(self, conn: Connection, frames: Sequence[bytes]) -> bool:
-        assert self._wired is not None, "no connection is served before the front is open"
-        return self._wired.dispatcher.serve(conn, frames)
+        self.on_frames: Callable[[Connection, Sequence[bytes]], bool]
+        """No connection is served before the front is open."""
 
     def on_closed(self, conn: Connection) -> None:
         if self._wired is not None:
@@ -80,7 +78,7 @@ class _Front:
                 tell(conn)
 
     def open(self, wired: Wired) -> None:
-        self._wired = wired
+        self._wired, self.on_frames = wired, wired.dispatcher.serve
         self.opened.set()
 
 

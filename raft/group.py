@@ -1,9 +1,9 @@
 """One Raft group at work in this process: the loop that owns the core, and what carries out the core's decisions.
 
-A *turn* is the only code that touches the core. It drains everything (finished writes, messages, requests of the host,
-a tick), lets the host form an entry, takes `ready()` once and routes the results; there is no `await` in between, so
-nothing needs a lock. The loop takes a turn for every wake-up. What a producer waits for does not wait for the loop: the
-pass that read a peer's messages, or heard of a finished write, takes its turn itself (`turn_now`).
+Only a *turn* and `propose` touch the core. A turn drains everything (finished writes, messages, requests of the host,
+a tick), takes `ready()` once and routes the results; there is no `await` in between, so nothing needs a lock. The loop
+takes a turn for every wake-up. What a producer waits for does not wait for the loop: the pass that read a peer's
+messages, or heard of a finished write, takes its turn itself (`turn_now`).
 
     links ──► inbox ─┐                      ┌─► links (control before data; requests via a Feeder per peer)
     writer ─► done ──┤                      ├─► writer
@@ -71,10 +71,6 @@ class GroupHost(Protocol):
         """The replica takes part from now on; `core.commit` is what recovery knows to be committed."""
         ...
 
-    def form_entries(self) -> None:
-        """This replica leads: propose what is due (`RaftGroup.may_form`, `RaftGroup.propose`)."""
-        ...
-
     def role_changed(self, change: RoleChange) -> None: ...
 
     def advanced(self, core: RaftCore) -> None:
@@ -135,8 +131,10 @@ class RaftGroup:
         host: GroupHost,
         rng: random.Random,
         life: int,
+        took: Callable[[float], None],
     ) -> None:
-        """`life`: a random number for the time until this group ends."""
+        """`life`: a random number for the time until this group ends. `took`: see `LogWriter`."""
+        self._took = took
         self.settings = settings
         self.node_id = settings.node_id
         self.core: RaftCore | None = None
@@ -157,7 +155,7 @@ class RaftGroup:
         self._welcome = Welcome(settings, storage, self._members, self._known_commit)
         self._recovered_commit = 0
         self._nursery: trio.Nursery | None = None
-        self._writer = LogWriter(storage, hard, self._written, self.turn_now)
+        self._writer = LogWriter(storage, hard, self._written, self.turn_now, self._took)
         self._writer_scope = trio.CancelScope()
         self._mending = False
         self._mending_for = ""
@@ -169,7 +167,7 @@ class RaftGroup:
         self._inbox: deque[Message] = deque()
         self._calls: deque[tuple[Callable[[RaftCore, int], None], Callable[[], None] | None]] = deque()
         self._tick_due = False
-        self._turning = False
+        self.turning = False
         self._failure: Exception | None = None
         self._wake = Signal()
         self._feeders = Feeders(settings.group, storage, self._members, self._pending, self._found_damage)
@@ -192,15 +190,22 @@ class RaftGroup:
         core = self.core
         if core is None or core.role is not Role.LEADER or core.transferring:
             return False
-        unflushed = core.last.index - core.durable
-        if self._writer.idle and unflushed == 0:
-            return True
-        return full and unflushed < 2
+        if self._interrupted or self._objection is not None:
+            return False
+        unflushed = core.log.last.index - core.log.durable
+        return (unflushed == 0 and self._writer.idle) or (full and unflushed < 2)
 
     def propose(self, entries: Sequence[EntryLike]) -> None:
-        """Append entries (host only, from `form_entries`)."""
-        assert self.core is not None, "only a leader proposes"
-        self.core.propose(entries, self._node.now_ms())
+        """Append entries, write and send them. Only where `may_form`; between turns, or from `GroupHost.advanced`."""
+        core = self.core
+        assert core is not None, "only a leader proposes"
+        core.propose(entries, self._node.now_ms())
+        self._carry_out(core, written=False)
+
+    def fail(self, error: Exception) -> None:
+        """End `run` with an error that was met in somebody else's task."""
+        self._failure = error
+        self._wake.set()
 
     def wake(self) -> None:
         """Run a turn in the next pass of the scheduler."""
@@ -348,6 +353,7 @@ class RaftGroup:
             self._node.now_ms(),
             self.settings.rules,
         )
+        self._writer.sync = self.core.rules.wants_sync(self.core)
         self._mending_for = ""
         self._note_members()
         self._host.core_started(self.core)
@@ -357,7 +363,7 @@ class RaftGroup:
 
     def _start_writer(self) -> None:
         assert self._nursery is not None, "writers write while the group runs"
-        self._writer = writer = LogWriter(self.storage, self._hard, self._written, self.turn_now)
+        self._writer = writer = LogWriter(self.storage, self._hard, self._written, self.turn_now, self._took)
         self._writer_scope = scope = trio.CancelScope()
         self._reported_seq = self._reported_hard_seq = 0
         self._disk = DiskWatch(self._node.config.election_ms)
@@ -436,24 +442,28 @@ class RaftGroup:
         self._tick_due = True
         self._wake.set()
 
+    @property
+    def _interrupted(self) -> bool:
+        """Is the core about to be stopped?"""
+        return self._held or self._failure is not None or self.storage.damage is not None
+
     def turn_now(self) -> None:
         """A turn in the present pass, unless the loop has something to do first. What it raises ends the loop."""
         core = self.core
-        if core is None or self._held or self._turning or self._failure is not None or self.storage.damage is not None:
+        if core is None or self.turning or self._interrupted:
             self._wake.set()
             return
         try:
             self._turn(core)
         except Exception as error:
-            self._failure = error
-            self._wake.set()
+            self.fail(error)
 
     def _turn(self, core: RaftCore) -> None:
-        self._turning = True
+        self.turning = True
         try:
             self._take_turn(core)
         finally:
-            self._turning = False
+            self.turning = False
 
     def _take_turn(self, core: RaftCore) -> None:
         now_ms = self._node.now_ms()
@@ -481,9 +491,12 @@ class RaftGroup:
             self._witness.look(core)
             self._disk.look(core, writer, trio.current_time(), now_ms)
             self._host.ticked()
-        if core.role is Role.LEADER:
-            self._host.form_entries()
+        self._carry_out(core, written=written)
+
+    def _carry_out(self, core: RaftCore, *, written: bool) -> None:
         ready = core.ready()
+        if ready.membership is not None or not core.plain:
+            self._writer.sync = core.rules.wants_sync(core)
         self._route(ready)
         if written or ready.committed is not None or ready.acknowledged:
             self._host.advanced(core)
@@ -639,8 +652,7 @@ class RaftGroup:
                 continue
             message = decode_message(fields, body, sender, self.node_id, self.storage.parse)
             if self.core is not None:
-                refusal = self.settings.rules.refuses(self.core, message)
-                if refusal:
+                if not self.core.plain and (refusal := self.settings.rules.refuses(self.core, message)):
                     raise CodecError(refusal)
                 if type(message) is AppendRequest:
                     self._witness.heard(message)

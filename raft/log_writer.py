@@ -26,7 +26,7 @@ import trio
 
 from raft.core import RaftCore
 from raft.core.messages import AppendBatch
-from raft.core.types import EntryLike, HardState, StorageFault
+from raft.core.types import KIND_MEMBERSHIP, EntryLike, HardState, StorageFault
 from raft.env import Signal
 from raft.hard_state import HardStateDamaged, HardStateFile
 from raft.storage import LogStorage, StorageDamaged
@@ -47,11 +47,16 @@ class LogWriter:
     """Queue in, finished sequence numbers out.
 
     `progress` is called after each write of the task and each change of `fault`, from where not much may be done;
-    `landed` after each other write, from the loop itself.
+    `landed` after each other write, from the loop itself; `took` with the seconds of each write of entries.
     """
 
     def __init__(
-        self, storage: LogStorage, hard: HardStateFile, progress: Callable[[], None], landed: Callable[[], None]
+        self,
+        storage: LogStorage,
+        hard: HardStateFile,
+        progress: Callable[[], None],
+        landed: Callable[[], None],
+        took: Callable[[float], None] = lambda _: None,
     ) -> None:
         self.done_seq = 0
         """All batches up to here are durable and visible in the storage's view."""
@@ -60,6 +65,9 @@ class LogWriter:
         self.fault: StorageFault | None = None
         """FULL or FAILED; slowness is judged by `busy_for_s`."""
         self.reason = ""
+        self.sync = True
+        """False: entries count as soon as they are written, and the host syncs the log now and then."""
+        self._took = took
         self._storage = storage
         self._hard = hard
         self._progress = progress
@@ -115,7 +123,8 @@ class LogWriter:
                 return
             _, entries, seq = self._next()
             if entries:
-                if self._storage.begin_write(entries, partial(self._ended, seq)):
+                plain = KIND_MEMBERSHIP not in [entry.kind for entry in entries]
+                if plain and self._storage.begin_write(entries, partial(self._ended, seq), sync=self.sync):
                     self._busy_since = trio.current_time()
                     self._begun = True
                 else:
@@ -126,6 +135,7 @@ class LogWriter:
             self._progress()
 
     def _ended(self, seq: int, error: OSError | None) -> None:
+        self._took(self.busy_for_s(trio.current_time()))
         self._busy_since = None
         self._begun = False
         if self._leaving:
@@ -215,7 +225,9 @@ class LogWriter:
     async def _append(self, entries: Sequence[EntryLike]) -> None:
         while True:
             try:
-                await self._storage.write(entries)
+                begun = trio.current_time()
+                await self._storage.write(entries, sync=self.sync)
+                self._took(trio.current_time() - begun)
             except OSError as error:
                 if error.errno != errno.ENOSPC:
                     raise

@@ -109,18 +109,18 @@ class LogStorage(LogView, Protocol):
         """Raises `raft.codec.CodecError`."""
         ...
 
-    async def write(self, entries: Sequence[EntryLike]) -> None:
-        """Append and sync. Raises OSError: ENOSPC when nothing was written and the log stays usable, else final.
+    async def write(self, entries: Sequence[EntryLike], *, sync: bool) -> None:
+        """Append. Raises OSError: ENOSPC when nothing was written and the log stays usable, else final.
 
         StorageDamaged: the log turned out to be damaged; nothing more can be written until it is mended.
         """
         ...
 
-    def begin_write(self, entries: Sequence[EntryLike], done: Callable[[OSError | None], None]) -> bool:
-        """Begin to append and sync, if nothing has to be waited for before that; else False, and `write` does it.
+    def begin_write(self, entries: Sequence[EntryLike], done: Callable[[OSError | None], None], *, sync: bool) -> bool:
+        """Begin to append, if nothing has to be waited for before that; else False, and `write` does it.
 
         `done` is called once, in a later pass and in no task of the caller's: with an error it is final, and how much
-        was written is not known. Nothing else may be written before.
+        was written is not known. Nothing else may be written before. Not for membership entries.
         """
         ...
 

@@ -417,6 +417,22 @@ class Owner(Protocol):
         ...
 
 
+class Gate(Protocol):
+    """What those who read requests ask of the replicator, for every read."""
+
+    @property
+    def admitting(self) -> bool: ...
+
+    def gather(self) -> None:
+        """Requests that came together are about to be admitted: no entry forms before `form`."""
+        ...
+
+    def form(self) -> None:
+        """They are: an entry may form. At once where messages come one by one, else in the next pass of the scheduler,
+        with what others send in this one."""
+        ...
+
+
 class Batches(Protocol):
     """What a source has to propose, and what became of it. All synchronous."""
 
@@ -531,18 +547,8 @@ class Replicator(Protocol):
     @property
     def replicas(self) -> Replicas: ...
 
-    def wake(self) -> None:
-        """The source has work."""
-        ...
-
-    def gather(self) -> None:
-        """Requests that came together are about to be admitted: no entry forms before `form`."""
-        ...
-
-    def form(self) -> None:
-        """They are: an entry may form. At once where messages come one by one, else in the next pass of the scheduler,
-        with what others send in this one."""
-        ...
+    @property
+    def proposals(self) -> Gate: ...
 
     def visible(self) -> int:
         """Byte position up to which consumers may see: min(commit, dispatched)."""

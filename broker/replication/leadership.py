@@ -182,8 +182,6 @@ class Leading:
         self.term = 0
         """Term of the leadership that is worked for; 0: not leading."""
         self.step = Step.FOLLOWER
-        self.alone = False
-        """The newest entry had one message: company is not worth waiting for."""
         self._host = host
         self._store = store
         self._source = source
@@ -222,7 +220,6 @@ class Leading:
             self._source.begin_term(term, end_of(core))
             self.step = Step.ADMITTING
             self._host.began_admitting()
-            group.wake()
             await self._store.wait_dispatched(noop_index)
             if self._superseded(term, scope):
                 return
@@ -251,27 +248,6 @@ class Leading:
         self._scope.cancel()
         self._source.end_term()
         self._moved.note()
-
-    def form_entries(self, group: RaftGroup, *, short: bool, all_of_it: bool = False) -> None:
-        """Propose what is due (or `all_of_it`, since an entry of another kind is to follow).
-
-        `short`: too few replicas are in sync to acknowledge it.
-        """
-        source = self._source
-        if self.step < Step.ADMITTING:
-            return
-        core = group.core
-        assert core is not None, "a leader has a core"
-        if core.transferring:
-            return  # the core takes nothing now, and what is taken from the source cannot be put back
-        while source.in_flight.has_work() and (all_of_it or group.may_form(full=source.in_flight.full)):
-            # A commit hint is taken for proof that the entry was on a disk: none of what is only written.
-            hint = min(core.commit, self._store.log.durable.index)
-            entries = source.in_flight.take(end_of(core), hint, trio.current_time(), short=short)
-            if not entries:
-                break
-            self.alone = entries[-1].record_count <= 1
-            group.propose(cast("Sequence[EntryLike]", entries))
 
 
 def end_of(core: RaftCore) -> EntryId:

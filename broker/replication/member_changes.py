@@ -297,7 +297,7 @@ class HandOver:
 
     async def transfer(self, group: RaftGroup, target: str | None, hint: LeaderHint) -> None:
         """Hand over to `target`, or to the best replica. Raises NotLeader, TransferFailed."""
-        await self._flush_source(group)
+        await self._flush_source()
         try:
             ended = await group.transfer(target)
         except CoreNotLeader:
@@ -307,10 +307,9 @@ class HandOver:
         if not ended.done:
             raise TransferFailed(ended.reason)
 
-    async def _flush_source(self, group: RaftGroup) -> None:
+    async def _flush_source(self) -> None:
         """Let an entry form of offsets that wait for one, while this replica still can form it."""
         self._source.flush()
-        group.wake()
         with trio.move_on_after(FLUSH_S):
             while self._leading.admitting and self._source.in_flight.has_work():
                 await self._moved.wait()

@@ -5,6 +5,7 @@ is in objects of their own, one per replica. `RaftReplicator` says what others s
 the group:
 
 - `raft_events` is the group's host: what is done in the turns of the group's loop, and read barriers.
+- `proposals` makes entries of batches, and answers for them.
 - `leadership` is a term from elected to ready, and tells who leads.
 - `member_changes` and `master_slave.promotion` make the membership entries that an operator asked for; the first also
   hands leadership over.
@@ -88,14 +89,12 @@ async def open_group(
     founds: Callable[[], bool],
     commit: Callable[[], int],
     serves: Callable[[], bool],
-    sync: Callable[[], bool],
     took: Callable[[float], None],
 ) -> AsyncIterator[tuple[RaftGroup, Mending]]:
     """A group and its mending, neither of which runs yet. Raises OSError, StoreRefused.
 
     `founds`: may an empty store form the group; `commit`: the newest committed index; `serves`: may what this log holds
-    be given to others; `sync`: does a write count only
-    when it is on the disk; `took` is told the seconds of each.
+    be given to others; `took` is told the seconds of each write with its sync.
     """
     members = config.members()
     own = next(member for member in members if member.id == config.node_id)
@@ -106,8 +105,6 @@ async def open_group(
         _detail(config),
         wall_ms=store.clock.wall_ms,
         committed=lambda: max(store.dispatched, commit()),  # what an earlier core knew is dispatched in a moment
-        sync=sync,
-        took=took,
     )
     # Nobody voted yet where entries follow entry 1 in its own term (`storage.py`).
     last = store.log.last
@@ -131,7 +128,7 @@ async def open_group(
         )
         transport = await node.transport(settings.own_address, settings.listen_host)
         life = rng.getrandbits(48)
-        group = RaftGroup(node, transport, settings, storage, hard, host, rng, life)
+        group = RaftGroup(node, transport, settings, storage, hard, host, rng, life, took)
         mending = Mending(group, storage, hard, store, commit, serves, life)
         store.log.on_fault = lambda _fault: group.wake()  # whichever task found it, the loop has to know
         yield group, mending
@@ -206,16 +203,15 @@ class RaftReplicator:
         self._fs = fs
         self._rng = rng
         self._failure = ""
-        self._gathering = self._due = False
         self._turns = turns = GroupTurns(config, store, source, self.forwarder, fs, rng)
         self._standing = turns.standing
         self._leading = turns.leading
-        self._settling = turns.settling
+        self.proposals = turns.proposals
         self._master = turns.master
         self._moved = turns.moved
         self._changes = MemberChanges(self._leading, self._moved, turns.place)
-        self._moves = StrategyMoves(config.ha, self._leading, self._moved, turns.place, lambda: self._settling.commit)
-        source.attach(self)
+        self._moves = StrategyMoves(config.ha, self._leading, self._moved, turns.place, lambda: self.proposals.commit)
+        source.attach(self.proposals)
 
     # what others see
 
@@ -240,8 +236,7 @@ class RaftReplicator:
 
     @property
     def admitting(self) -> bool:
-        core = self._core
-        return self._leading.admitting and not self._turns.draining and core is not None and not core.transferring
+        return self.proposals.admitting
 
     @property
     def leads(self) -> bool:
@@ -255,10 +250,7 @@ class RaftReplicator:
 
     @property
     def has_room(self) -> bool:
-        core = self._core
-        if core is None or self._turns.draining or not (self._master.takes or self._turns.plain):
-            return False
-        return self._settling.has_room(core)
+        return self.proposals.has_room
 
     @property
     def serves_reads(self) -> bool:
@@ -273,17 +265,8 @@ class RaftReplicator:
         return detail_of(core.membership).master != self.node_id
 
     @property
-    def shortage(self) -> str:
-        return "" if self._turns.plain else self._master.shortage
-
-    @property
     def leader(self) -> LeaderHint:
         return self._standing.hint
-
-    @property
-    def silence_ms(self) -> int | None:
-        core = self._core
-        return core.silence_ms if core is not None else None
 
     @property
     def replicas(self) -> Replicas:
@@ -298,7 +281,7 @@ class RaftReplicator:
         return self._turns.core
 
     def visible(self) -> int:
-        return self._settling.visible
+        return self.proposals.visible
 
     def subscribe(self) -> AsyncIterator[RoleEvent]:
         return self._standing.subscribe()
@@ -311,7 +294,7 @@ class RaftReplicator:
             present=self._standing.present,
             history=self._standing.history,
             leader=self.leader,
-            commit=self._settling.commit,
+            commit=self.proposals.commit,
             visible=self.visible(),
             failure=self._failure,
             parted=self._turns.trust.parted,
@@ -319,25 +302,6 @@ class RaftReplicator:
         )
 
     # what callers ask
-
-    def wake(self) -> None:
-        if self._gathering:
-            self._due = True
-        elif self._group is not None and self._group.may_form(full=self._source.in_flight.full):
-            self._group.wake()
-
-    def gather(self) -> None:
-        self._gathering = True
-
-    def form(self) -> None:
-        self._gathering = False
-        if self._due:
-            self._due = False
-            core = self._core
-            if self._leading.alone and self._group is not None and core is not None and core.commit == core.last.index:
-                self._group.turn_now()
-            else:
-                self.wake()
 
     async def room(self) -> None:
         while True:
@@ -372,7 +336,7 @@ class RaftReplicator:
 
     async def drain(self) -> None:
         """Stop admitting, wait until everything taken is settled, then hand over if another replica can lead."""
-        self._turns.draining = True
+        self.proposals.draining = True
         while self._leading.admitting and (self._source.in_flight.unsettled or self._source.in_flight.has_work()):
             await self._moved.wait()
         if self._group is not None and self.leads and self._turns.plain and len(self.replicas.voters) > 1:
@@ -423,9 +387,8 @@ class RaftReplicator:
             turns,
             self._rng,
             founds=lambda: self.may_found,
-            commit=lambda: self._settling.commit,
+            commit=lambda: self.proposals.commit,
             serves=lambda: turns.serves or not turns.plain,
-            sync=turns.wants_sync,
             took=self.disk_writes.add,
         )
         async with opened as (group, mending):
@@ -435,6 +398,7 @@ class RaftReplicator:
                     turns.take_part(group, mending, nursery)
                     nursery.start_soon(mending.run)
                     nursery.start_soon(turns.watch.flush)
+                    await nursery.start(self.proposals.run)
                     await nursery.start(group.run)
                     nursery.start_soon(self.forwarder.run)
                     if group.members.alone and self._store.log.fault is None:

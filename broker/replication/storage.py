@@ -120,19 +120,16 @@ class RaftStorage:
         detail: GroupDetail,
         wall_ms: Callable[[], int],
         committed: Callable[[], int],
-        *,
-        sync: Callable[[], bool],
-        took: Callable[[float], None],
     ) -> None:
         self.maker = GroupEntryMaker(commit_log, wall_ms)
+        self.entry_id = commit_log.entry_id
+        self.begin_write: Callable[..., bool] = commit_log.begin_append
         self._log = commit_log
         self._fs = fs
         self._own = own
         self._detail = detail
         self._wall_ms = wall_ms
         self._committed = committed
-        self._sync = sync
-        self._took = took
         self._notes: list[_Note] = []
         self.parted = False
         """The log is of another history than the group's (`suspect_log.py`): it opens, and takes no part."""
@@ -146,9 +143,6 @@ class RaftStorage:
     @property
     def last(self) -> EntryIdLike:
         return self._log.last
-
-    def entry_id(self, index: int) -> EntryIdLike | None:
-        return self._log.entry_id(index)
 
     def last_index_at_most(self, term: int) -> int:
         return self._log.last_index_of_term(term)
@@ -281,7 +275,7 @@ class RaftStorage:
         except MembershipDamaged as error:
             raise CodecError(str(error)) from None
 
-    async def write(self, entries: Sequence[EntryLike]) -> None:
+    async def write(self, entries: Sequence[EntryLike], *, sync: bool) -> None:
         mine = cast("Sequence[Entry]", entries)
         # Who belongs to the group is never only written: a replica that forgot it could not even find the others.
         changes_members = any(entry.kind == EntryKind.MEMBERSHIP for entry in mine)
@@ -290,24 +284,10 @@ class RaftStorage:
         last = self._log.last.index
         if mine[0].index <= last:  # a try before this one ran out of space half-way
             mine = [entry for entry in mine if entry.index > last]
-        begun = trio.current_time()
         try:
-            await self._log.append(mine, sync=changes_members or self._sync())
-            self._took(trio.current_time() - begun)
+            await self._log.append(mine, sync=changes_members or sync)
         except LogUnusable as error:
             raise self._unusable(error) from error
-
-    def begin_write(self, entries: Sequence[EntryLike], done: Callable[[OSError | None], None]) -> bool:
-        mine = cast("Sequence[Entry]", entries)
-        if any(entry.kind == EntryKind.MEMBERSHIP for entry in mine) or not self._sync():
-            return False
-        begun = trio.current_time()
-
-        def ended(error: OSError | None) -> None:
-            self._took(trio.current_time() - begun)
-            done(error)
-
-        return self._log.begin_append(mine, ended)
 
     async def truncate(self, to: CoreEntryId) -> None:
         try:
@@ -409,16 +389,12 @@ async def open_raft_storage(
     *,
     wall_ms: Callable[[], int],
     committed: Callable[[], int],
-    sync: Callable[[], bool] = lambda: True,
-    took: Callable[[float], None] = lambda _: None,
 ) -> RaftStorage:
     """The open log as Raft's. `committed` gives an index that is surely committed (the snapshot's).
 
-    `own` is this replica, `detail` what a group formed here would be. `sync` says, write by write, whether entries
-    count only on the disk; without it they count as soon as they are written, and whoever says so syncs the log now
-    and then. `took` is told the seconds of each write with its sync.
+    `own` is this replica, `detail` what a group formed here would be.
     """
-    storage = RaftStorage(commit_log, fs, own, detail, wall_ms, committed, sync=sync, took=took)
+    storage = RaftStorage(commit_log, fs, own, detail, wall_ms, committed)
     await storage.load_notes()
     return storage
 

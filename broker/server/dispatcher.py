@@ -179,6 +179,7 @@ class Dispatcher:
         self._logical_count = self._logical_bytes = 0
         self._tasks: trio.Nursery | None = None
         self._replicator = replicator
+        self._gate = replicator.proposals
         self._forwarder = forwarder
         self._routes = routes
         self._rights = {code: route.right for code, route in routes.items()}
@@ -206,11 +207,11 @@ class Dispatcher:
 
         False when the client may have none of them served: it has not logged in.
         """
-        self._replicator.gather()
+        self._gate.gather()
         try:
             return self._serve(reply, frames, forwarded=False)
         finally:
-            self._replicator.form()
+            self._gate.form()
 
     def serve_forwarded(self, reply: ReplyTo, frames: Sequence[bytes]) -> None:
         """Handle what another replica forwarded, or what was parked here until this replica became the leader.
@@ -262,7 +263,7 @@ class Dispatcher:
 
     def _may_serve(self, route: Route) -> bool:
         if route.needs is Needs.ADMITTING:
-            return self._replicator.admitting
+            return self._gate.admitting
         if route.needs is Needs.READY_OR_SLAVE and self._leaderless.alone:
             return True
         # A leader that is not ready yet will be in a moment: the lane's worker waits for that.

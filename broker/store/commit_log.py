@@ -446,10 +446,12 @@ class CommitLog:
         await writer.write(at, parts, sync=sync)
         self._wrote(segment, group, sync=sync)
 
-    def begin_append(self, entries: Sequence[Entry], done: Callable[[OSError | None], None]) -> bool:
-        """Begin to write and sync entries if nothing has to be waited for before that; else False: `append` does it.
+    def begin_append(
+        self, entries: Sequence[Entry], done: Callable[[OSError | None], None], *, sync: bool = True
+    ) -> bool:
+        """Begin to write entries if nothing has to be waited for before that; else False: `append` does it.
 
-        `done` is called once, in a later pass: without an error the entries are on the disk, with one the log is
+        `done` is called once, in a later pass: without an error it is as after `append`, with one the log is
         impaired. Nothing else may be written before.
         """
         if self._busy or self._closed or self.fault is not None or not self._segments:
@@ -457,7 +459,7 @@ class CommitLog:
         segment = self._segments[-1]
         base, size = segment.base_position, self.segment_bytes
         last = entries[-1]
-        writer = self._files.prompt_writer(base)
+        writer = self._files.prompt_writers.get(base)
         if (
             writer is None
             or not (self._withdrawn and self._lineage_marked)
@@ -465,7 +467,8 @@ class CommitLog:
             or not segment.end
             or last.position // size != base // size
             or last.end - base > segment.grown
-            or last.end - entries[0].position > ENTRY_MAX_BYTES
+            or last.end - self.durable.end > ENTRY_MAX_BYTES
+            or not (sync or writer.idle)  # it need not wait for a sync that is under way
         ):
             return False
         try:
@@ -476,13 +479,13 @@ class CommitLog:
         def ended(error: OSError | None) -> None:
             self._busy = False
             if error is None:
-                self._wrote(segment, entries, sync=True)
+                self._wrote(segment, entries, sync=sync)
             else:
                 self._impair(error)
             done(error)
 
         try:
-            writer.begin_write(HEADER_BLOCK_BYTES + segment.end, [entry.data for entry in entries], ended)
+            writer.begin_write(HEADER_BLOCK_BYTES + segment.end, [entry.data for entry in entries], ended, sync=sync)
         except OSError:
             return False
         self._begin_write()

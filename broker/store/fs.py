@@ -92,8 +92,13 @@ class File(Protocol):
 class PromptFile(Protocol):
     """An open file that can also begin to write from where nothing may wait."""
 
-    def begin_write(self, at: int, parts: Sequence[bytes], done: Callable[[OSError | None], None]) -> None:
-        """Like `write` with `sync`; `done` is called once, always in a later pass, and must not raise."""
+    @property
+    def idle(self) -> bool:
+        """Would a write begin at once?"""
+        ...
+
+    def begin_write(self, at: int, parts: Sequence[bytes], done: Done, *, sync: bool = True) -> None:
+        """Like `write`; `done` is called once, always in a later pass, and must not raise."""
         ...
 
 
@@ -365,9 +370,13 @@ class _RealFile:
         else:  # it need not wait for the sync that is under way
             await self._in_thread(lambda: _pwrite_all(self._fd, at, parts))
 
-    def begin_write(self, at: int, parts: Sequence[bytes], done: Done) -> None:
+    @property
+    def idle(self) -> bool:
+        return self._writer is None or self._writer.idle
+
+    def begin_write(self, at: int, parts: Sequence[bytes], done: Done, *, sync: bool = True) -> None:
         """See `PromptFile`."""
-        self._writable().begin(at, parts, done, sync=True)
+        self._writable().begin(at, parts, done, sync=sync)
 
     async def pread(self, at: int, size: int) -> bytes:
         if self._closed:

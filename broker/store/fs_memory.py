@@ -524,15 +524,21 @@ class _MemoryFile:
 class _PromptMemoryFile(_MemoryFile):
     """See `PromptFile`."""
 
-    def begin_write(self, at: int, parts: Sequence[bytes], done: Callable[[OSError | None], None]) -> None:
+    idle = True
+
+    def begin_write(
+        self, at: int, parts: Sequence[bytes], done: Callable[[OSError | None], None], *, sync: bool = True
+    ) -> None:
         self._check()
         assert self._fs.hands is not None, "opened with hands"
-        self._fs.hands.start_soon(self._carry_out, at, parts, done)
+        self._fs.hands.start_soon(self._carry_out, at, parts, done, sync)
 
-    async def _carry_out(self, at: int, parts: Sequence[bytes], done: Callable[[OSError | None], None]) -> None:
+    async def _carry_out(
+        self, at: int, parts: Sequence[bytes], done: Callable[[OSError | None], None], sync: bool
+    ) -> None:
         error: OSError | None = OSError(errno.EIO, "nobody is left to write")
         try:
-            await self.write(at, parts, sync=True)
+            await self.write(at, parts, sync=sync)
             error = None
         except OSError as failed:
             error = failed

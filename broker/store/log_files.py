@@ -76,7 +76,8 @@ class LogFiles:
         self._usable = usable
         self._readers: dict[int, File] = {}
         self._writer: File | None = None
-        self._prompt_writer: PromptFile | None = None
+        self.prompt_writers: dict[int, PromptFile] = {}
+        """The writer by its segment, when it is open and takes writes without a task."""
         self._writer_base = -1
         self._opening = trio.Lock()
         self._wake = trio.Event()
@@ -108,17 +109,13 @@ class LogFiles:
                 if self._writer is None or self._writer_base != base:
                     await self.close_writer()
                     self._writer = file = await self.fs.open(segment_path(base))
-                    self._prompt_writer = file if isinstance(file, PromptFile) else None
+                    self.prompt_writers = {base: file} if isinstance(file, PromptFile) else {}
                     self._writer_base = base
         return self._writer
 
-    def prompt_writer(self, base: int) -> PromptFile | None:
-        """The writer of that segment when it is open and takes writes without a task."""
-        return self._prompt_writer if self._writer_base == base else None
-
     async def close_writer(self) -> None:
         if self._writer is not None:
-            file, self._writer, self._prompt_writer = self._writer, None, None
+            file, self._writer, self.prompt_writers = self._writer, None, {}
             await file.aclose()
 
     async def forget(self, base: int) -> None:

@@ -145,6 +145,8 @@ class RaftCore:
         self._maker = maker
         self.log = RaftLog(log)
         self.memberships = Memberships(recovered.memberships)
+        self.plain = rules.plain(self.memberships)
+        """Nothing but Raft's own rules can be in force."""
 
         hard = recovered.hard
         self.health = recovered.health
@@ -1080,12 +1082,18 @@ class RaftCore:
         """Advance `commit` to what a quorum holds on disk, if that is an entry of this term."""
         reached = {p.id: p.counted for p in self.peers.values()}
         reached[self.id] = self.log.durable
-        index = self.rules.committed(self, reached)
+        members = self.memberships.current
+        if self.plain and members is not None:
+            held = sorted([reached.get(node, 0) for node in members.voter_ids])
+            index = held[(len(held) - 1) // 2]  # a majority holds at least so much
+        else:
+            index = self.rules.committed(self, reached)
         moves = index > self.commit and self.log.term_at(index) == self.term
         if moves:
             self._check_own_term(index)
             self._commit_to(index)
-        self.acknowledged = max(self.acknowledged, self.rules.acknowledged(self, reached))
+        told = self.commit if self.plain else self.rules.acknowledged(self, reached)
+        self.acknowledged = max(self.acknowledged, told)
         if moves:
             self._start_reads()
         if not self._is_voter and self.memberships.index <= self.commit:
@@ -1475,6 +1483,7 @@ class RaftCore:
             raise ChangeRefused(f"{node} has not caught up yet: {held}", later=True)
 
     def _membership_changed(self) -> None:
+        self.plain = self.rules.plain(self.memberships)
         self._note_rank()
         if self.role in (Role.FOLLOWER, Role.LEARNER):
             self.role = Role.FOLLOWER if self._is_voter else Role.LEARNER

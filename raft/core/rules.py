@@ -94,6 +94,7 @@ class CoreView(Protocol):
     vote: NodeId
     commit: int
     memberships: Memberships
+    plain: bool
     campaign: Campaign
     transfer_from: NodeId
     gone: set[NodeId]
@@ -111,6 +112,14 @@ class CoreView(Protocol):
 
 class Rules:
     """Raft's. The core asks them synchronously; they change nothing of it."""
+
+    def plain(self, memberships: Memberships) -> bool:
+        """Are the answers Raft's until the memberships change? Then the core does not ask for them entry by entry."""
+        return True
+
+    def wants_sync(self, core: CoreView) -> bool:
+        """Does a write count only when it is on the disk?"""
+        return True
 
     def elects(self, core: CoreView) -> bool:
         """May this replica campaign because its timer ran out?"""

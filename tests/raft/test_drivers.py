@@ -85,6 +85,7 @@ class Thing:
     index: int
     term: int = 1
     size: int = 10
+    kind: int = 1
 
     @property
     def crc(self) -> int:
@@ -116,7 +117,7 @@ class Disk:
         self.hands: trio.Nursery | None = None
         """Who carries out what is begun; without, every write takes the writer's task."""
 
-    def begin_write(self, entries: Sequence[EntryLike], done: Callable[[OSError | None], None]) -> bool:
+    def begin_write(self, entries: Sequence[EntryLike], done: Callable[[OSError | None], None], *, sync: bool) -> bool:
         if self.hands is None:
             return False
 
@@ -132,7 +133,7 @@ class Disk:
         self.hands.start_soon(carry_out)
         return True
 
-    async def write(self, entries: Sequence[EntryLike]) -> None:
+    async def write(self, entries: Sequence[EntryLike], *, sync: bool = True) -> None:
         await trio.sleep(self.delay)
         if self.errors:
             raise self.errors.pop(0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from broker.replication.base import NO_LEADER, EntryFate
-from broker.replication.raft_events import by_commit
+from broker.replication.proposals import by_commit
 
 TERMS = [0, 1, 1, 3, 3]
 """By index. Entry 4 is not committed."""

@@ -34,7 +34,7 @@ from broker.metadata.offsets import Offsets
 from broker.metadata.producers import Producers
 from broker.replication.base import EntryFate as Fate
 from broker.replication.base import Outcome
-from broker.replication.raft_events import Settling
+from broker.replication.proposals import Proposals
 from broker.store.commit_log import CommitLog
 from broker.store.dispatch import Dispatcher
 from broker.store.fs_memory import _MemoryFile
@@ -205,12 +205,12 @@ def _old_copies_are_believed() -> AbstractContextManager[None]:
 
 def _dispatch_before_commit() -> AbstractContextManager[None]:
     def make(_: Any) -> Any:
-        def allow(self: Settling, core: RaftCore) -> None:
+        def allow(self: Proposals, core: RaftCore) -> None:
             self._store.allow(core.durable)
 
         return allow
 
-    return replaced(Settling, "allow_dispatch", make)
+    return replaced(Proposals, "allow_dispatch", make)
 
 
 def _restart_skips_an_entry() -> AbstractContextManager[None]:

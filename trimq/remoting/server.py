@@ -68,7 +68,7 @@ def _refusal(frame: bytes, code: int, reason: str) -> bytes:
 class Service(Protocol):
     """What is served. Both methods are called by the connection's reader task and must not block."""
 
-    def on_frames(self, conn: Connection, frames: Sequence[bytes]) -> bool | None:
+    def on_frames(self, conn: Connection, frames: Sequence[bytes], /) -> bool | None:
         """Handle all frames of one read pass, in order (each without its length word).
 
         False when none was admitted: the client has not logged in (see `Limits.strangers_max`).

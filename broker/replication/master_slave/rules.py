@@ -36,6 +36,7 @@ from typing import Final
 
 from broker.replication.membership import GroupDetail
 from broker.store.identity import Belief
+from raft.core.membership import Memberships
 from raft.core.messages import AppendReply, Message, VoteRequest
 from raft.core.rules import CoreView, Rules, VoteResult, agreed, holds, quorum_of, tally
 from raft.core.types import Campaign, Membership, NodeId, Role
@@ -133,8 +134,6 @@ class GroupRules(Rules):
         """Under Raft, while there is one voter: an entry counts when it is written."""
         self.belief = Belief.WHOLE
         """What the own log proves (`suspect_log.py`): where it is doubted, the own grant counts for nothing."""
-        self._plain: tuple[Membership | None, Membership | None] = (None, None)
-        """The newest membership and the one before, when both are Raft's: asked several times a turn."""
 
     # what is in force
 
@@ -156,15 +155,11 @@ class GroupRules(Rules):
 
     def raft_only(self, core: CoreView) -> bool:
         """Nothing but Raft is in force."""
-        current, before = core.memberships.current, core.memberships.before
-        if current is not None and current is self._plain[0] and before is self._plain[1]:
-            return True
-        if current is not None and all(
-            detail_of(each).strategy == RAFT for each in (current, before) if each is not None
-        ):
-            self._plain = (current, before)
-            return True
-        return all(strategy == RAFT for strategy in self.strategies(core))
+        return core.plain or all(strategy == RAFT for strategy in self.strategies(core))
+
+    def plain(self, memberships: Memberships) -> bool:
+        known = [each for each in (memberships.current, memberships.before) if each is not None]
+        return bool(known) and all(detail_of(each).strategy == RAFT for each in known)
 
     def wants_sync(self, core: CoreView) -> bool:
         """Does a write count only when it is on the disk?"""

@@ -53,6 +53,10 @@ class View:
         return Memberships([*known, (self.index, self.membership)])
 
     @property
+    def plain(self) -> bool:
+        return GroupRules().plain(self.memberships)
+
+    @property
     def core(self) -> CoreView:
         return cast("CoreView", self)
 
