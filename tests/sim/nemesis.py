@@ -381,6 +381,8 @@ class Nemesis:
 
         The third machine was away meanwhile: with the old copy it must not elect anybody. Always the machine whose disk
         may rot, and always a copy from before a restart: what was written last of all leaves no trace elsewhere.
+        The witness must have that restart on its disk. Else it and the copy may be, byte for byte, two machines that
+        lost power before anything more was written, and those have to elect somebody.
         """
         world = self.world
         node = world.nodes[world.plan.rotten]
@@ -391,12 +393,14 @@ class Nemesis:
         self._note(node.name, third.name)
         copies = {group: copy_of(disk) for group, disk in node.disks.items()}
         await self._down(node, power=False)
+        starts = {group: disk.hard_state().starts for group, disk in node.disks.items()}
         await node.start()
         await world.until(lambda: self._all_meet(node, witness), 5.0)
         if third.up:
             await self._down(third, power=False)
         await trio.sleep(self.rng.uniform(0.5, 2.0))
-        if node.up and witness.up and self._all_lead():
+        seen = all(disk.starts_of(node.name) > starts[group] for group, disk in witness.disks.items())
+        if seen and node.up and witness.up and self._all_lead():
             await self._down(node, power=True)
             for group, disk in node.disks.items():
                 bring_back(disk, copies[group])

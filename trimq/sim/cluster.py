@@ -31,7 +31,7 @@ from broker.store.fs_memory import MemoryFileSystem
 from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, segment_path
 from namesrv.config import NamesrvConfig
 from namesrv.server import serve_namesrv
-from raft.hard_state import BLOCK_BYTES, FILE_BYTES, StoredState, _decode
+from raft.hard_state import BLOCK_BYTES, FILE_BYTES, Peers, StoredState, _decode
 from trimq.client.client import Client, open_client
 from trimq.client.model import Message
 from trimq.errors import first_cause
@@ -89,12 +89,17 @@ class SimDisk(MemoryFileSystem):
 
     def hard_state(self) -> StoredState:
         """Term and vote as they would be found after a power cut now."""
-        content = self._durable(HARD_STATE)
-        if content is None:
-            return StoredState()
+        return self._hard()[0]
+
+    def starts_of(self, node: str) -> int:
+        """How often another member's store was started, as this disk would remember it after a power cut now."""
+        return self._hard()[1].get(node, ("", 0, 0))[1]
+
+    def _hard(self) -> tuple[StoredState, Peers]:
+        content = self._durable(HARD_STATE) or b""
         found = [_decode(bytes(content[at : at + BLOCK_BYTES])) for at in range(0, FILE_BYTES, BLOCK_BYTES)]
         newest = max((each for each in found if each is not None), key=lambda each: each[0], default=None)
-        return StoredState() if newest is None else newest[1]
+        return (StoredState(), {}) if newest is None else newest[1:]
 
     def holds(self, start: int, end: int, crc: int) -> bool:
         """Whether the entry of that header CRC would be found at [start, end) of the log."""
