@@ -50,7 +50,7 @@ from broker.features.query import QueryProcessor
 from broker.features.registration import Registration, create_system_topics
 from broker.features.request_reply import ReplyProcessor
 from broker.features.retention import DiskReserve, TopicRetention
-from broker.features.send import AtomicProcessor, PlainSends, SendProcessor
+from broker.features.send import AtomicProcessor, SendProcessor
 from broker.features.send_back import SendBackProcessor
 from broker.features.statistics import Statistics
 from broker.features.timer import TimerProcessor, TimerService
@@ -61,6 +61,7 @@ from broker.histogram import Timings
 from broker.log.admission import Intake
 from broker.log.dedup import stamps
 from broker.log.requests import Refused
+from broker.log.sends import PlainSends
 from broker.log.terms import IntakeConfig
 from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
@@ -322,7 +323,7 @@ class Wiring:
         moves = Moves(replica, homes, logical, topics, leases, peers, registration)
         processors = Processors(
             send=sends,
-            plain=PlainSends(replica),
+            plain=PlainSends(replica.intake.sends, replica.config, replica.store, replica.counters.took),
             atomic=AtomicProcessor(replica),
             pull=pulls,
             pop=pops,

@@ -4,9 +4,7 @@ The checks stand in RocketMQ's order with its codes, so that a client sees the s
 passes them becomes a `PutMessage` for the intake, which fixes queue and offset, recognises what is stored already, and
 answers once the entry is acknowledged. Nothing here awaits.
 
-`PlainSends` is the fast path for runs of plain sends that one read pass brought, tried before `SendProcessor`. It takes
-the sends that the compiled module finds plain and the rules allow without a remark, and leaves all others. Without the
-compiled module it takes nothing.
+Plain sends do not come here where the compiled module takes them first (`broker.log.sends.PlainSends`).
 
 An atomic send (code 9021, a trimq extension) stores messages of several topics as one entry, all or none. It is
 a hot code like a send, so that it keeps its place among the sends of its producer. Only a request that is sent `again`
@@ -18,7 +16,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from functools import lru_cache
 
 import trio
 
@@ -27,8 +24,8 @@ from broker.features.delay_routing import TIMER_KEYS, Placing
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.transactions import HALF_TOPIC, halve
 from broker.log.dedup import same_id
-from broker.log.requests import NO_HOST, Answer, PutMessage, refusal_frame
-from broker.log.sends import make_run
+from broker.log.requests import Answer, PutMessage, refusal_frame
+from broker.log.sends import born_host
 from broker.metadata.groups import settings_of
 from broker.metadata.ops import LogicalTopicPut
 from broker.metadata.topics import TopicInfo
@@ -36,10 +33,10 @@ from broker.metadata.transactions import OPEN_MAX
 from broker.replication.base import Busy, NotLeader, ReplyTo
 from broker.server.request import IsLogical, Refused, Typed, later
 from broker.store.errors import StoreError
-from trimq.errors import BadName, BadRequest, ProtocolError, RecordError
+from trimq.errors import BadName, ProtocolError, RecordError
 from trimq.message import names, properties
 from trimq.message.batch import BatchElement, iter_batch
-from trimq.message.ids import host_bytes, offset_message_id
+from trimq.message.ids import offset_message_id
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import Record
 from trimq.wire.body.atomic import AtomicMessage, decode_atomic, encode_places
@@ -47,7 +44,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import encode_response
 from trimq.wire.headers.send import AtomicHeader, SendHeader
 
-__all__ = ["MAX_RECONSUME_VERSION", "AtomicProcessor", "PlainSends", "SendProcessor", "born_host"]
+__all__ = ["MAX_RECONSUME_VERSION", "AtomicProcessor", "SendProcessor"]
 
 log = logging.getLogger(__name__)
 
@@ -258,15 +255,6 @@ def _not_writable(config: BrokerConfig) -> Refused:
     )
 
 
-@lru_cache(maxsize=16_384)
-def born_host(peer: str) -> bytes:
-    """A client's address as records carry it. Cached: a connection keeps its address."""
-    try:
-        return host_bytes(peer)
-    except BadRequest:
-        return NO_HOST  # not a network address: an in-memory link of a test
-
-
 def _check_queue(queue_id: int, info: TopicInfo) -> None:
     queues = max(info.read_queues, info.write_queues)
     if queue_id >= queues:
@@ -299,51 +287,6 @@ def _in_batch_forbidden(raw: bytes) -> bool:
         or found.get("DELAY", "0") not in ("", "0")
         or any(key in found for key in TIMER_KEYS)
     )
-
-
-Take = Callable[[ReplyTo, Sequence[bytes], int], int]
-
-_MOST = 1_024
-"""Sends looked at ahead. After one that was not plain only one, then more and more: often many in a row are not, such
-as those that a client sends again after a failover."""
-
-
-class PlainSends(Feature):
-    """Takes runs of sends of one replica. Register `take`, if there is one, for a leader that admits."""
-
-    def __init__(self, replica: ReplicaContext) -> None:
-        super().__init__(replica)
-        self._most = _MOST
-
-    @property
-    def take(self) -> Take | None:
-        """None: not on this machine, or not with this broker's address."""
-        return self._take if self._intake.sends.compiled else None
-
-    def _take(self, reply: ReplyTo, frames: Sequence[bytes], first: int) -> int:
-        """Admit sends from frame number `first` on; returns how many, perhaps none. Never refuses."""
-        assert make_run is not None
-        if not self._config.permission & 2 or self._store.closed_to_producers:
-            return 0
-        run = make_run(frames, first, self._most, self._config.max_message_bytes, self._intake.terms.config.stamp)
-        for number, topic in enumerate(run.topics):
-            if not _open_to_clients(topic):
-                run.end_before_topic(number)
-        try:
-            taken = self._intake.sends.admit(run, reply, born_host(reply.peer)) if run.count else 0
-        except NotLeader:
-            return 0
-        self._most = min(2 * self._most, _MOST) if taken else 1
-        for topic, count, size in run.by_topic(taken):
-            self._counters.took(count, size, topic.decode())
-        return taken
-
-
-@lru_cache(maxsize=16_384)
-def _open_to_clients(topic: bytes) -> bool:
-    """Whether any client may send to this topic without further checks. Cached: producers use few."""
-    name = topic.decode()
-    return not names.is_reserved(name) and not names.is_derived(name)
 
 
 AGAIN_MAX = 64

@@ -29,7 +29,7 @@ import math
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from itertools import accumulate, repeat
 from typing import TYPE_CHECKING, Final
 
@@ -48,6 +48,7 @@ from broker.log.dedup import (
 from broker.log.metadata_ops import check_ops, create_topic
 from broker.log.requests import (
     MARK_BYTES,
+    NO_HOST,
     Answer,
     PutMessage,
     Refused,
@@ -75,9 +76,9 @@ from broker.replication.base import Busy, NotLeader, Outcome, ReplyTo
 from broker.replication.base import EntryFate as Fate
 from broker.replication.resends import Suspect
 from trimq.errors import BadRequest
-from trimq.message import properties
+from trimq.message import names, properties
 from trimq.message.batch import BatchElement, RunHead, iter_batch, pack_run
-from trimq.message.ids import offset_message_id
+from trimq.message.ids import host_bytes, offset_message_id
 from trimq.message.properties import MAX_BYTES
 from trimq.message.properties import get as get_property
 from trimq.message.sysflag import MULTI_TAGS
@@ -86,9 +87,11 @@ from trimq.wire.codes import ResponseCode
 from trimq.wire.command import encode_response
 
 if TYPE_CHECKING:
+    from broker.config import BrokerConfig
     from broker.log.fast_path import Batch as PlainBatch
     from broker.log.fast_path import Run as PlainRun
     from broker.log.requests import Elements
+    from broker.store.message_store import MessageStore
 
 try:
     from broker.log.fast_path import Batch as _Batch
@@ -99,7 +102,7 @@ except ImportError:  # installed without a compiler
 else:
     make_run, _PLAIN = _Run, (_Batch,)
 
-__all__ = ["Sends", "make_run"]
+__all__ = ["PlainSends", "Sends", "born_host"]
 
 log = logging.getLogger(__name__)
 
@@ -127,6 +130,7 @@ class Sends:
 
     def __init__(self, terms: Terms, keys: KeyLookup | None, ids: Ids) -> None:
         self.ids = ids
+        self.stamp = terms.config.stamp
         self.on_same_id: Callable[[int, int], None] = _nobody_counts
         """Told of sends whose unique id was stored shortly before: how many messages were not stored again, how many
         were."""
@@ -839,3 +843,63 @@ def _came_by_grpc(head: PutMessage, element: BatchElement) -> bool:
 
 def _nobody_counts(repeats: int, stored: int) -> None:
     """The default of `on_same_id`."""
+
+
+Take = Callable[[ReplyTo, Sequence[bytes], int], int]
+
+_MOST = 1_024
+"""Sends looked at ahead. After one that was not plain only one, then more and more: often many in a row are not, such
+as those that a client sends again after a failover."""
+
+
+class PlainSends:
+    """Takes runs of sends of one replica. Register `take`, if there is one, for a leader that admits."""
+
+    def __init__(
+        self, sends: Sends, config: BrokerConfig, store: MessageStore, took: Callable[[int, int, str], None]
+    ) -> None:
+        """`took` counts messages and bytes of a topic."""
+        self._sends = sends
+        self._config = config
+        self._store = store
+        self._took = took
+        self._most = _MOST
+
+    @property
+    def take(self) -> Take | None:
+        """None: not on this machine, or not with this broker's address."""
+        return self._take if self._sends.compiled else None
+
+    def _take(self, reply: ReplyTo, frames: Sequence[bytes], first: int) -> int:
+        """Admit sends from frame number `first` on; returns how many, perhaps none. Never refuses."""
+        assert make_run is not None
+        if not self._config.permission & 2 or self._store.closed_to_producers:
+            return 0
+        run = make_run(frames, first, self._most, self._config.max_message_bytes, self._sends.stamp)
+        for number, topic in enumerate(run.topics):
+            if not _open_to_clients(topic):
+                run.end_before_topic(number)
+        try:
+            taken = self._sends.admit(run, reply, born_host(reply.peer)) if run.count else 0
+        except NotLeader:
+            return 0
+        self._most = min(2 * self._most, _MOST) if taken else 1
+        for topic, count, size in run.by_topic(taken):
+            self._took(count, size, topic.decode())
+        return taken
+
+
+@lru_cache(maxsize=16_384)
+def _open_to_clients(topic: bytes) -> bool:
+    """Whether any client may send to this topic without further checks. Cached: producers use few."""
+    name = topic.decode()
+    return not names.is_reserved(name) and not names.is_derived(name)
+
+
+@lru_cache(maxsize=16_384)
+def born_host(peer: str) -> bytes:
+    """A client's address as records carry it. Cached: a connection keeps its address."""
+    try:
+        return host_bytes(peer)
+    except BadRequest:
+        return NO_HOST  # not a network address: an in-memory link of a test

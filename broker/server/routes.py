@@ -38,10 +38,11 @@ from broker.features.pop.requests import AckProcessor, PopProcessor, PopQuestion
 from broker.features.pull import PullProcessor
 from broker.features.query import QueryProcessor
 from broker.features.request_reply import ReplyProcessor
-from broker.features.send import AtomicProcessor, PlainSends, SendProcessor
+from broker.features.send import AtomicProcessor, SendProcessor
 from broker.features.send_back import SendBackProcessor
 from broker.features.timer import TimerProcessor
 from broker.features.transactions import TransactionProcessor
+from broker.log.sends import PlainSends
 from broker.server.dispatcher import Needs, Route, hot, slow
 from broker.server.worker_pool import Lane
 from trimq.wire.codes import RequestCode as Code

@@ -17,10 +17,11 @@ import pytest
 from broker.auth.access import Access
 from broker.features.delay_routing import Placing, Wheel
 from broker.features.feature import ReplicaContext
-from broker.features.send import PlainSends, SendProcessor
+from broker.features.send import SendProcessor
 from broker.log import sends
 from broker.log.dedup import stamps
 from broker.log.requests import PutMessage, RunAnswer
+from broker.log.sends import PlainSends
 from broker.log.terms import IntakeConfig
 from broker.metadata.clients import ClientTable
 from broker.metadata.id_window import PERIOD_MS
@@ -78,7 +79,7 @@ class Server:
             clock=clock, counters=self.counters, access=Access({}),
         )  # fmt: skip
         self._single = SendProcessor(served, Placing(served, Wheel(3_600_000)), lambda *_: None)
-        self._take = PlainSends(served).take if runs else None
+        self._take = PlainSends(intake.sends, self.config, roomy, self.counters.took).take if runs else None
         self.batches = 0
         plain_batch = intake.sends.plain_batch
 
@@ -359,7 +360,7 @@ def test_sends_that_are_not_plain_cost_no_look_at_all_that_follow(monkeypatch: p
         looked.append(most)
         return made(frames, first, most, body_max, stamp)
 
-    monkeypatch.setattr("broker.features.send.make_run", counted)
+    monkeypatch.setattr("broker.log.sends.make_run", counted)
     server.serve(given)
     assert server.taken == 1_000
     assert server.replica.intake.terms.statistics.duplicates == 1_000
