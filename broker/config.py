@@ -17,6 +17,7 @@ controller mode): starting without it would be worse than not starting, so those
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
@@ -181,7 +182,7 @@ REFUSED: Mapping[str, tuple[frozenset[str], str]] = {
     ),
     "messageStorePlugIn": (
         frozenset(),
-        "store plug-ins (tiered storage) are not supported, and messages would not be where this file says",
+        "store plug-ins are not supported: tiered storage is turned on by tierLocation",
     ),
     "enableControllerMode": (
         frozenset({"true"}),
@@ -241,6 +242,18 @@ def peers_parser() -> Parser:
     return Parser(
         read, "id-host:port;id-host:port;... with every id once, for example n0-10.0.0.1:40911;n1-10.0.0.2:40911"
     )
+
+
+def tier_parser() -> Parser:
+    """A folder or a bucket. What is neither is not repeated: a URL may have a secret in it."""
+
+    def read(value: str) -> str:
+        bucket = r"https?://([\w.-]+|\[[\da-f:]+\])(:\d{1,5})?/[a-z\d][a-z\d.-]{1,61}[a-z\d](/\w[\w.-]*)*/?"
+        if not re.fullmatch(rf"|/[^\x00-\x1f]*|{bucket}", value, re.ASCII):
+            raise ValueError("neither")
+        return value
+
+    return Parser(read, "a folder's absolute path, or http[s]://host[:port]/bucket[/prefix]", secret=True)
 
 
 def delay_levels_parser() -> Parser:
@@ -361,6 +374,10 @@ class BrokerConfig:
     disk_clean_ratio: int = _key("diskSpaceCleanForciblyRatio", values.integer(30, 99, unit="percent"), 85)
     clean_forcibly: bool = _key("cleanFileForciblyEnable", values.boolean(), True)
     disk_reserve: int = _key("diskReserveBytes", values.integer(0, 1 << 40, unit="bytes"), 256 * _MIB)
+    tier: str = _key("tierLocation", tier_parser(), "")
+    tier_local_bytes: int = _key("tierLocalBytes", values.integer(0, 1 << 50, unit="bytes"), 16 * _GIB)
+    tier_account: Credentials | None = _key("tierCredentials", account("accessKey", "secretKey"), None)
+    tier_region: str = _key("tierRegion", values.text(r"[\w-]{1,63}", "the name of a region"), "us-east-1")
 
     # --- topics and consumer groups
     default_topic_queues: int = _key("defaultTopicQueueNums", values.integer(1, 65_536), 8)
@@ -578,6 +595,8 @@ class BrokerConfig:
                 f"diskSpaceCleanForciblyRatio = {self.disk_clean_ratio}: allowed is diskMaxUsedSpaceRatio"
                 f" ({self.disk_used_ratio}) or more"
             )
+        if self.tier.startswith("http") != (self.tier_account is not None):
+            raise ConfigError("tierCredentials and a bucket's URL in tierLocation: both are needed, or none")
         if self.segment_bytes % 4096:
             raise ConfigError(f"mappedFileSizeCommitLog = {self.segment_bytes}: allowed is a multiple of 4096")
         if self.fetch_namesrv and not self.namesrv and not self.address_server:

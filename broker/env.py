@@ -8,8 +8,12 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from broker.object_stores import object_store
+
 if TYPE_CHECKING:
+    from broker.config import BrokerConfig
     from broker.store.fs import FileSystem
+    from broker.store.tier import ObjectStore
     from trimq.env import Clock, Network
 
 __all__ = ["Env"]
@@ -23,6 +27,8 @@ class Env:
     network: Network
     open_fs: Callable[[str], AbstractAsyncContextManager[FileSystem]]
     """A file system rooted at a `storePathRootDir` and held alone: in the real world `store.fs.open_file_system`."""
+    open_tier: Callable[[BrokerConfig], ObjectStore] = object_store
+    """What a `tierLocation` stands for."""
     seed: str
     """Every component draws from a stream of its own. A new life of a process needs a new seed: store ids, message
     ids and election timeouts come from it."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -37,6 +37,7 @@ from broker.replication.replicator import RaftReplicator
 from broker.server.http_status import serve_pages
 from broker.server.metrics import Family, gauge
 from broker.store.message_store import MessageStore, open_message_store
+from broker.store.tier import TierConfig
 from broker.wiring import Wired, Wiring, make_intake, make_replicator, store_config
 from trimq.grpc.calls import Clients as GrpcClients
 from trimq.remoting.address_page import fetch_addresses
@@ -166,9 +167,12 @@ async def open_replica(
         trusted = client_context(config.tls_trusted) if config.tls_trusted else None
         if trusted is not None and config.tls_certificate:  # shown to servers that ask for one
             trusted.load_cert_chain(config.tls_certificate, config.tls_key, config.tls_password)
+        storing = store_config(config, env.boot_id)
+        if config.tier:
+            storing = replace(storing, tier=TierConfig(env.open_tier(config), config.node_id, config.tier_local_bytes))
         state = GroupState(window_ms=config.duplicate_window_s * 1000)
         async with (
-            open_message_store(fs, env.clock, store_config(config, env.boot_id), state) as store,
+            open_message_store(fs, env.clock, storing, state) as store,
             open_remoting_client(env.network, credentials=config.inner_account, tls=trusted) as client,
         ):
             intake = make_intake(config, env, state, store, address)

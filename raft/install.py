@@ -265,7 +265,10 @@ class Installer:
                 chunk = (await self._ask(node, [READ, self._token, name, at], name, at)).chunk
                 if not chunk:
                     return False
-                await self._staging.write(name, at, chunk)
+                if at + len(chunk) < size:
+                    await self._staging.write(name, at, chunk)
+                else:
+                    await self._write_last(node, name, at, chunk)
                 at += len(chunk)
                 self.received_bytes += len(chunk)
         if not self._wanted(last):  # entries were faster
@@ -274,6 +277,22 @@ class Installer:
         await self._staging.finish()
         log.warning("installed from a peer", extra={"source": node, "last": last.index})
         return True
+
+    async def _write_last(self, node: NodeId, name: str, at: int, chunk: bytes) -> None:
+        """Putting a whole file away may take long: questions for what lies after its end keep the session open."""
+
+        async def remind() -> None:
+            while True:
+                await trio.sleep(IDLE_S / 3)
+                self._send(node, [READ, self._token, name, at + len(chunk)], ())
+
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(remind)
+                await self._staging.write(name, at, chunk)
+                nursery.cancel_scope.cancel()
+        except ExceptionGroup as group:
+            raise group.exceptions[0] from None
 
     async def _ask(self, node: NodeId, fields: Sequence[Any], name: str, at: int) -> _Question:
         question = self._open = _Question(self._token, name, at)

@@ -15,7 +15,7 @@ from broker.features.feature import Feature, ReplicaContext
 from broker.metadata.ops import key_of
 from broker.replication.base import NotLeader
 from broker.server.request import Refused, Request
-from broker.store.errors import StoreError
+from broker.store.errors import StoreError, TierError
 from trimq.errors import BadRequest, RecordError
 from trimq.message import properties
 from trimq.message.ids import host_bytes, host_text
@@ -105,6 +105,8 @@ class QueryProcessor(Feature):
         try:
             raw = bytes(await self._store.read_record(position))
             record = unpack_record(raw)
+        except TierError as error:
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}") from None
         except (RecordError, StoreError, OSError):
             return None
         info = self._state.topics.get(record.topic)

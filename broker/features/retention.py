@@ -97,7 +97,7 @@ class TopicRetention(Feature):
             firsts = {
                 key: queues.next_offset(key) if before is None else await self._since(key, before) for key in keys
             }
-        except StoreError as error:
+        except (StoreError, OSError) as error:
             raise Refused(ResponseCode.SYSTEM_ERROR, f"nothing was deleted: {error}") from None
         return request.success({"deleted": str(await self._trim(info, firsts))})
 

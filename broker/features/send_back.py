@@ -17,7 +17,7 @@ from broker.features.statistics import Statistics
 from broker.log.requests import PutMessage
 from broker.metadata.groups import settings_of
 from broker.server.request import IsLogical, Refused, Request
-from broker.store.errors import StoreError
+from broker.store.errors import StoreError, TierError
 from trimq.errors import RecordError
 from trimq.message import names, properties
 from trimq.message.ids import offset_message_id
@@ -107,6 +107,8 @@ class SendBackProcessor(Feature):
             raise missing
         try:
             return unpack_record(await self._store.read_record(position))
+        except TierError as error:
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}") from None
         except (RecordError, StoreError, OSError):
             raise missing from None
 

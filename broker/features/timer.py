@@ -52,7 +52,7 @@ from broker.metadata.timers import CANCELLED_MAX, QueueDone, TimerCancel, TimerD
 from broker.metadata.topics import TopicInfo
 from broker.replication.base import Busy, NotLeader
 from broker.server.request import Refused, Request
-from broker.store.errors import StoreError
+from broker.store.errors import StoreError, TierError
 from trimq.errors import RecordError
 from trimq.message import properties
 from trimq.message.record import Record, unpack_record, unpack_records
@@ -474,6 +474,8 @@ class TimerProcessor(Feature):
         for position in positions:
             try:
                 record = unpack_record(await self._store.read_record(position))
+            except TierError as error:
+                raise Refused(ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}") from None
             except (RecordError, StoreError, OSError):
                 continue
             if (

@@ -44,7 +44,7 @@ from broker.metadata.ops import TopicPut
 from broker.metadata.transactions import End, Ended, Half, HalfChecked, HalfEnd, OpenHalf
 from broker.server.client_calls import ClientReach
 from broker.server.request import Request
-from broker.store.errors import StoreError
+from broker.store.errors import StoreError, TierError
 from trimq.errors import RecordError
 from trimq.message import properties
 from trimq.message.ids import offset_message_id, parse_offset_message_id
@@ -395,6 +395,8 @@ class TransactionProcessor(Feature):
             return None
         try:
             return unpack_record(await self._store.read_record(position))
+        except TierError as error:
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}") from None
         except (RecordError, StoreError, OSError):
             return None
 

@@ -181,6 +181,7 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
         families = [
             *counted(parts.counters),
             *_of_replica(parts),
+            *_of_tier(parts),
             *_of_clients(parts),
             *_timings(parts.timings),
             *more(),
@@ -196,6 +197,20 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
         return await written(await parts.lag.families(query["topic"]))
 
     return {"/health": health, "/livez": alive, "/readyz": ready, "/metrics": metrics, "/metrics/queues": queues}
+
+
+def _of_tier(parts: Parts) -> list[Family]:
+    """Only where there is one."""
+    if (tier := parts.store.tier) is None:
+        return []
+    return [
+        gauge("trimq_tier_bytes", "This replica's files in the tier.", sum(each.size for each in tier.moved.values())),
+        gauge("trimq_tier_local_bytes", "What counts towards tierLocalBytes.", parts.store.local_bytes(tier)),
+        gauge("trimq_tier_away", "1 from a failed read until the tier answers.", int(bool(tier.away))),
+        gauge("trimq_tier_damaged_objects", "Found missing or changed since the start.", len(tier.damaged)),
+        Family("trimq_tier_errors_total", "counter", "Failed calls of the tier.", [({}, tier.errors)]),
+        Family("trimq_tier_read_bytes_total", "counter", "Fetched for readers.", [({}, tier.read_bytes)]),
+    ]
 
 
 def _of_replica(parts: Parts) -> list[Family]:

@@ -81,6 +81,8 @@ class SegmentInfo:
     last_index: int
     base_position: int
     end_position: int
+    finished: bool
+    """Its file has its full size, and its side file is written."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +198,10 @@ class CommitLog:
 
     def sealed_segments(self) -> list[SegmentInfo]:
         """All segments but the newest, oldest first."""
-        return [SegmentInfo(s.base_index, s.last_index, s.base_position, s.end_position) for s in self._segments[:-1]]
+        return [
+            SegmentInfo(s.base_index, s.last_index, s.base_position, s.end_position, s.sided)
+            for s in self._segments[:-1]
+        ]
 
     def _segment_of(self, index: int) -> Segment:
         newest = self._segments[-1]

@@ -7,7 +7,7 @@
     ├── `EntryDamaged`   bytes on the disk are not what was written: the replica is damaged until repaired
     └── `LogUnusable`    the log is impaired, damaged, unformed or closed: reopen, repair or form it first
 
-Disk trouble itself stays what it is, an `OSError`. `NoSpace` is one that leaves the log intact.
+Disk trouble itself stays what it is, an `OSError`. `NoSpace` and `TierError` leave the log intact.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ __all__ = [
     "StoreBroken",
     "StoreError",
     "StoreRefused",
+    "TierDamaged",
+    "TierError",
 ]
 
 
@@ -56,6 +58,18 @@ class EntryDamaged(StoreError):
 
 class LogUnusable(StoreError):
     """The log cannot take this call in its present state; the message says which state and why."""
+
+
+class TierError(OSError):
+    """The tier does not give or take a file now. That never means that a message is gone: ask again."""
+
+
+class TierDamaged(TierError):
+    """The tier answers, but not with the bytes of the file at `path`."""
+
+    def __init__(self, path: str, reason: str) -> None:
+        super().__init__(reason)
+        self.path = path
 
 
 class NoSpace(OSError):

@@ -36,6 +36,7 @@ import trio
 __all__ = [
     "File",
     "FileSystem",
+    "Moving",
     "Offloading",
     "PromptFile",
     "RealFileSystem",
@@ -43,6 +44,7 @@ __all__ = [
     "file_size",
     "offload",
     "open_file_system",
+    "open_to_read",
     "pack_column",
     "read_whole",
     "unpack_column",
@@ -147,6 +149,20 @@ async def offload(fs: FileSystem, work: Callable[[], T]) -> T:
         return await fs.offload(work)
     await trio.lowlevel.checkpoint()
     return work()
+
+
+@runtime_checkable
+class Moving(Protocol):
+    """A file system whose sealed files may leave the disk."""
+
+    def reader(self, path: str) -> File:
+        """A handle that follows the file, and does not keep its room on the disk in use."""
+        ...
+
+
+async def open_to_read(fs: FileSystem, path: str) -> File:
+    """Open a segment for a reader that keeps its handle."""
+    return fs.reader(path) if isinstance(fs, Moving) else await fs.open(path)
 
 
 def check_path(path: str) -> str:

@@ -22,31 +22,31 @@ import cbor2
 from broker.store.entry import EntryId
 from broker.store.errors import StoreRefused
 from broker.store.fs import FileSystem, read_whole, write_whole
+from broker.store.tier import stubs_of
 
 __all__ = ["FORMAT", "Belief", "LastLife", "check_identity", "last_life", "note_life"]
 
 
 IDENTITY_PATH: Final = "identity"
-FORMAT: Final = 1
+FORMAT: Final = 2
 """Rises when files under the root change in a way that an older version would misread."""
+_WITHOUT_TIER: Final = 1
+"""The format of a store that has no tier."""
 
 _LIMIT: Final = 64 * 1024
 
 
-async def check_identity(fs: FileSystem, *, cluster: str, group: str) -> None:
+async def check_identity(fs: FileSystem, *, cluster: str, group: str, tiered: bool = False) -> None:
     """Compare the store with what was configured, or write the file in a new store.
 
-    Raises `StoreRefused` (another cluster or group, a newer format) and `OSError`. A file that is damaged is written
-    anew: the log's own lineage still tells strangers apart.
+    Raises `StoreRefused` (another cluster or group, a newer format, files in a tier without `tiered`) and `OSError`.
+    A file that is damaged is written anew: the log's own lineage still tells strangers apart.
     """
     try:
         found = _parse(await read_whole(fs, IDENTITY_PATH, limit=_LIMIT))
     except FileNotFoundError:
         found = None
-    if found is None:
-        await write_whole(fs, IDENTITY_PATH, [_pack(cluster, group)])
-        return
-    version, there_cluster, there_group = found
+    version, there_cluster, there_group = found or (0, cluster, group)
     if version > FORMAT:
         raise StoreRefused(f"the store has format {version}, this version reads {FORMAT}: start it with a newer trimq")
     for what, there, here in (("cluster", there_cluster, cluster), ("group", there_group, group)):
@@ -55,10 +55,15 @@ async def check_identity(fs: FileSystem, *, cluster: str, group: str) -> None:
                 f"the store belongs to {what} {there!r}, the configuration says {here!r}: "
                 "check storePathRootDir, brokerClusterName and brokerName"
             )
+    wanted = FORMAT if tiered else _WITHOUT_TIER
+    if version != wanted:
+        if not tiered and (stubs := await stubs_of(fs)):
+            raise StoreRefused(f"{len(stubs)} of its files lie in a tier: set tierLocation as it was")
+        await write_whole(fs, IDENTITY_PATH, [_pack(wanted, cluster, group)])
 
 
-def _pack(cluster: str, group: str) -> bytes:
-    body = cbor2.dumps([FORMAT, cluster, group], canonical=True)
+def _pack(version: int, cluster: str, group: str) -> bytes:
+    body = cbor2.dumps([version, cluster, group], canonical=True)
     return struct.pack(">I", crc32(body)) + body
 
 

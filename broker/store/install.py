@@ -17,6 +17,8 @@ opening of the store (`finish_install`) puts the files in place:
 
 Cut at any point before 4, the next opening does all of it again and comes to the same end. The index is rebuilt by
 dispatch or by scanning; it is not shipped.
+
+A log may be larger than the disk of a replica that has a tier: there, staged segments move on as they arrive.
 """
 
 from __future__ import annotations
@@ -35,7 +37,7 @@ import trio
 from broker.store.commit_log import CommitLog
 from broker.store.entry import EntryId
 from broker.store.errors import LogUnusable, StoreError, StoreRefused
-from broker.store.fs import File, FileSystem, file_size, read_whole, write_whole
+from broker.store.fs import File, FileSystem, file_size, open_to_read, read_whole, write_whole
 from broker.store.marks import open_marks
 from broker.store.recovery import walk
 from broker.store.segment import (
@@ -48,10 +50,10 @@ from broker.store.segment import (
     segment_path,
 )
 from broker.store.snapshot import META_DIR, Snapshot
+from broker.store.tier import STAGING_DIR, TieredFiles
 
 __all__ = ["Export", "ExportFile", "ExportSource", "Staging", "finish_install", "open_export"]
 
-STAGING_DIR: Final = "install"
 PLAN_PATH: Final = "install/plan"
 MANIFEST_PATH: Final = "install/manifest"
 OWN_DIRS: Final = (LOG_DIR, SIDE_DIR, META_DIR, "queues", "keys")
@@ -106,7 +108,7 @@ class Export:
             return b""
         file = self._open.get(name)
         if file is None:
-            file = await self._fs.open(name)
+            file = await (open_to_read(self._fs, name) if name.startswith(LOG_DIR) else self._fs.open(name))
             if name in self._open:  # another task was faster
                 await file.aclose()
                 file = self._open[name]
@@ -212,6 +214,11 @@ class Staging:
             self._writing = name, await self._fs.open(_staged(name), create=True)
         await self._writing[1].write(offset, [data], sync=False)
         self._have[name] = offset + len(data)
+        if isinstance(self._fs, TieredFiles) and self._have[name] == size and name.startswith(LOG_DIR):
+            later = sum(length for each, length in self._files.items() if each.startswith(LOG_DIR) and each > name)
+            if later > self._fs.config.local_bytes // 2:  # the old log is still here as well
+                await self.aclose()
+                await self._fs.move(_staged(name), self._lineage)
 
     async def finish(self) -> None:
         """Verify everything, make it durable, write the manifest: from here on the new log is the truth.

@@ -16,14 +16,14 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 from zlib import crc32
 
 from broker.store.errors import StoreRefused
 from broker.store.fs import FileSystem, offload, unpack_column, write_whole
-from broker.store.queue_index import IndexDamaged, IndexSegment
+from broker.store.queue_index import IndexDamaged, IndexFile, IndexSegment
 from trimq.message.properties import get
 
 __all__ = ["KEY_DIR", "TIMER_TOPIC", "KeyIndex", "KeySealing", "due_time", "index_values", "key_hash", "key_seed"]
@@ -173,6 +173,14 @@ class KeyIndex:
         self._sealing: _Recent | None = None
         self._sealed: list[_Sealed] = []
         self._sealed_to = 0
+        self.moved: Container[str] = ()
+        """Files that lie in a tier. They are not merged: a snapshot must not need the tier."""
+
+    def files(self) -> Iterator[IndexFile]:
+        """The sealed files, oldest first."""
+        for each in self._sealed:
+            tail = len(each.crcs) * 8
+            yield IndexFile(each.path, each.last, _BASE + each.count * _ENTRY.size + tail, (_BASE, tail))
 
     def put(self, tid: int, key: bytes, store_ms: int, position: int) -> None:
         """File one key of one record."""
@@ -259,6 +267,8 @@ class KeyIndex:
         classes = [max(sealed.count, 1 << 10).bit_length() // 3 for sealed in self._sealed]
         for at in range(len(classes) - MERGE_FILES, -1, -1):
             some = self._sealed[at : at + MERGE_FILES]
+            if any(each.path in self.moved for each in some):
+                continue
             if len(set(classes[at : at + MERGE_FILES])) == 1 and sum(s.count for s in some) <= MERGE_ENTRIES_MAX:
                 return at
         return None

@@ -20,7 +20,7 @@ from typing import Final
 import trio
 
 from broker.store.errors import NoSpace
-from broker.store.fs import File, FileSystem, PromptFile, write_whole
+from broker.store.fs import File, FileSystem, PromptFile, open_to_read, write_whole
 from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, SIDE_DIR, Segment, segment_path, side_path
 
 __all__ = ["STRIP_BYTES", "LogFiles", "grow_file"]
@@ -93,7 +93,7 @@ class LogFiles:
         """A handle for reading; the least recently used is closed when there are too many."""
         file = self._readers.pop(base, None)
         if file is None:
-            file = await self.fs.open(segment_path(base))
+            file = await open_to_read(self.fs, segment_path(base))
             if base in self._readers:  # another task was faster
                 await file.aclose()
                 file = self._readers.pop(base)

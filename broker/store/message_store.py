@@ -15,6 +15,9 @@ then once a period. What does not hold becomes the log's `fault`, and is repaire
 shipped), and when one of them is damaged. A scan has no history of topics, only what is known now: records of a topic
 that was deleted are passed over. Of a topic that was deleted and created again, the queue begins anew at offset 0 in
 the midst of the log; what came before that belongs to the deleted one and is dropped.
+
+**With a tier** (`tier.py`) `move_oldest` keeps log and indexes within their room on the disk. Retention stays as it is,
+except that a full disk deletes nothing early. Scrubbing leaves out what has moved: each read there is checked.
 """
 
 from __future__ import annotations
@@ -23,26 +26,28 @@ import errno
 import logging
 from array import array
 from collections.abc import AsyncIterator, Awaitable, Callable, Container
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final
 
 import trio
 
-from broker.store.commit_log import COLD_BYTES, RECENT_BYTES, CommitLog, LogVerdict, open_commit_log
+from broker.store.commit_log import COLD_BYTES, RECENT_BYTES, CommitLog, LogVerdict, SegmentInfo, open_commit_log
 from broker.store.dispatch import Dispatcher, StateMachine
 from broker.store.entry import EntryKind
-from broker.store.errors import EntryDamaged, LogUnusable, StoreBroken, StoreError, StoreRefused
+from broker.store.errors import EntryDamaged, LogUnusable, StoreBroken, StoreError, StoreRefused, TierDamaged, TierError
 from broker.store.fs import FileSystem, offload
 from broker.store.identity import check_identity
 from broker.store.install import finish_install
 from broker.store.key_index import KEY_DIR, TIMER_TOPIC, KeyIndex, KeySealing, due_time, index_values, key_hash
 from broker.store.log_files import STRIP_BYTES
 from broker.store.pulls import Found, NeedDisk, PropertyTest, Pulls
-from broker.store.queue_index import UNIT_WORDS, IndexDamaged, IndexSegment, QueueIndex, Run
+from broker.store.queue_index import UNIT_WORDS, IndexDamaged, IndexFile, IndexSegment, QueueIndex, Run
 from broker.store.retention import RetentionConfig, SealedSegment, expired
+from broker.store.segment import LOG_DIR, segment_path
 from broker.store.snapshot import Snapshot, list_snapshots, read_snapshot, remove_old, write_snapshot
+from broker.store.tier import TierConfig, TieredFiles
 from trimq.env import Clock
 from trimq.message.record import iter_records, unpack_record
 from trimq.message.tags import tags_code
@@ -87,23 +92,32 @@ SNAPSHOT_PAUSE_S: Final = 5.0
 """Entries alone bring the second snapshot of a process no sooner than this after the first. Then the pause doubles, up
 to `snapshot_every_s`: a process that has lived for a while pays for its snapshots once a minute."""
 RETENTION_EVERY_S: Final = 10.0
+TIER_EVERY_S: Final = 1.0
+TIER_PAUSE_MAX_S: Final = 16.0
+SWEEP_EVERY_S: Final = 600.0
+MOVED_INDEX_BYTES: Final = 1024 * 1024
+"""A smaller index file stays on the disk, to be merged."""
 
 
 async def scrub(
-    commit_log: CommitLog, *, bytes_per_s: int = SCRUB_BYTES_PER_S, period_s: float = SCRUB_PERIOD_S
+    commit_log: CommitLog,
+    *,
+    bytes_per_s: int = SCRUB_BYTES_PER_S,
+    period_s: float = SCRUB_PERIOD_S,
+    moved: Container[str] = (),
 ) -> None:
     """Check all entries from time to time, until cancelled. Damage waits for its repair, then the pass goes on."""
     await trio.sleep(SCRUB_FIRST_S)
     while True:
         try:
-            checked = await scrub_once(commit_log, bytes_per_s=bytes_per_s)
+            checked = await scrub_once(commit_log, bytes_per_s=bytes_per_s, moved=moved)
             log.info("log checked", extra={"bytes": checked})
         except OSError as error:
             log.warning("log not checked", extra={"detail": str(error)})
         await trio.sleep(period_s)
 
 
-async def scrub_once(commit_log: CommitLog, *, bytes_per_s: int = SCRUB_BYTES_PER_S) -> int:
+async def scrub_once(commit_log: CommitLog, *, bytes_per_s: int = SCRUB_BYTES_PER_S, moved: Container[str] = ()) -> int:
     """One pass over what is on the disk now; returns the bytes that were checked. Raises `OSError`."""
     index, last, checked = commit_log.first_index, commit_log.last.index, 0
     while index <= min(last, commit_log.last.index):
@@ -112,6 +126,10 @@ async def scrub_once(commit_log: CommitLog, *, bytes_per_s: int = SCRUB_BYTES_PE
             continue
         index = max(index, commit_log.first_index)
         try:
+            base = commit_log.position_of(index) // commit_log.segment_bytes * commit_log.segment_bytes
+            if segment_path(base) in moved:
+                index = commit_log.index_at(base + commit_log.segment_bytes - 1) + 1
+                continue
             entries = await commit_log.check(index, READ_BYTES)
         except (EntryDamaged, LookupError):
             await trio.sleep(1.0)  # `fault` says it now, or retention was faster
@@ -198,7 +216,12 @@ def _scan_records(records: memoryview, found: RangeScan, topic_id: Callable[[byt
 
 
 async def rebuild_index(
-    log: CommitLog, queues: QueueIndex, keys: KeyIndex, snapshot: Snapshot, topic_id: Callable[[bytes], int]
+    log: CommitLog,
+    queues: QueueIndex,
+    keys: KeyIndex,
+    snapshot: Snapshot,
+    topic_id: Callable[[bytes], int],
+    make_room: Callable[[], Awaitable[None]],
 ) -> None:
     """Both indexes up to a snapshot, from the log's first entry on. Whatever was there is dropped.
 
@@ -216,6 +239,7 @@ async def rebuild_index(
                 firsts[key] = start
         await queues.add_rebuilt(found.runs, found.first, found.last, log.lineage)
         await keys.seal(found.keys, log.lineage)
+        await make_room()
         index = found.last + 1
     queues.finish_rebuilt(snapshot.keys, snapshot.lows, snapshot.ends, snapshot.at.index, firsts)
     keys.finish_rebuilt(snapshot.at.index)
@@ -240,6 +264,7 @@ class StoreConfig:
     """Pace at which old segments are read again to find rot."""
     boot_id: str = ""
     """This life of the machine; empty: not known."""
+    tier: TierConfig | None = None
 
 
 class MessageStore:
@@ -255,6 +280,11 @@ class MessageStore:
         self.machine = machine
         self.queues = QueueIndex(fs)
         self.keys = KeyIndex(fs)
+        self.tier = fs if isinstance(fs, TieredFiles) else None
+        if self.tier is not None:
+            self.queues.moved = self.keys.moved = self.tier.moved
+            # Until a snapshot has the new first offsets, a start would miss these files and read the whole log again.
+            self.queues.expired = []
         self._dispatcher = Dispatcher(commit_log, self.queues, self.keys, machine)
         self._pulls = Pulls(commit_log, self.queues)
         # Before anything is dispatched: a deleted topic's queues go with it. Machines without topics have no such list.
@@ -350,10 +380,11 @@ class MessageStore:
         """The same from wherever it is. Raises `OSError`; damage is one (EIO), the replica knows of it by then."""
         begun = self.clock.wall_ms()
         if self._forgotten_below < self.log.first_index:
-            await self.forget_removed()
+            with suppress(TierError):  # this reader may not need the tier
+                await self.forget_removed()
         try:
             found = await self._pulls.get_from_disk(key, offset, max_count, max_bytes, wanted, test)
-        except IndexDamaged as error:
+        except (IndexDamaged, TierDamaged) as error:
             await self._mend_as_os_error(error)
             found = await self._pulls.get_from_disk(key, offset, max_count, max_bytes, wanted, test)
         self.longest_read_ms = max(self.longest_read_ms, self.clock.wall_ms() - begun)
@@ -370,11 +401,13 @@ class MessageStore:
         """Positions of records that may have the key (the caller compares), newest first. Raises `OSError`."""
         try:
             return await self.keys.lookup(tid, key, begin_ms, end_ms, limit)
-        except IndexDamaged as error:
+        except (IndexDamaged, TierDamaged) as error:
             await self._mend_as_os_error(error)
             return await self.keys.lookup(tid, key, begin_ms, end_ms, limit)
 
-    async def _mend_as_os_error(self, error: IndexDamaged) -> None:
+    async def _mend_as_os_error(self, error: IndexDamaged | TierDamaged) -> None:
+        if isinstance(error, TierDamaged) and error.path.startswith(LOG_DIR):
+            raise error
         try:
             await self._mend_index(error.path)
         except (StoreError, LookupError) as why:
@@ -384,24 +417,26 @@ class MessageStore:
         """Log position of a queue offset when it is recent, else 0."""
         return self.queues.position_of(key, offset)
 
-    async def store_time(self, key: int, offset: int) -> int:
-        """Store time in ms of the message at a queue offset, 0 when it cannot be read any more."""
+    async def store_time(self, key: int, offset: int, *, sure: bool = False) -> int:
+        """Store time in ms of the message at a queue offset, 0 when it cannot be read. `sure`: raises `TierError`."""
         try:
             words = await self.queues.units(key, offset, 1)
             if not words:
                 return 0
             return unpack_record(await self.log.read_record(words[0])).store_ms
-        except (LookupError, StoreError, OSError):
+        except (LookupError, StoreError, OSError) as error:
+            if sure and isinstance(error, TierError):
+                raise
             return 0
 
-    async def earliest_store_time(self, key: int) -> int:
+    async def earliest_store_time(self, key: int, *, sure: bool = True) -> int:
         """Store time of the oldest message of a queue, -1 when it has none."""
         low = self.queues.first_offset(key)
-        return await self.store_time(key, low) or -1 if low < self.queues.next_offset(key) else -1
+        return await self.store_time(key, low, sure=sure) or -1 if low < self.queues.next_offset(key) else -1
 
     async def earliest_time(self) -> int:
         """Store time of the oldest message of the log, -1 when there is none."""
-        times = [await self.earliest_store_time(key) for key in list(self.queues.keys())[:64]]
+        times = [await self.earliest_store_time(key, sure=False) for key in list(self.queues.keys())[:64]]
         return min((time for time in times if time > 0), default=-1)
 
     async def offset_by_time(self, key: int, time_ms: int, *, upper: bool = False) -> int:
@@ -410,7 +445,7 @@ class MessageStore:
         first, end = low, high
         while low < high:
             middle = (low + high) // 2
-            stored = await self.store_time(key, middle)
+            stored = await self.store_time(key, middle, sure=True)
             if stored < time_ms or (upper and stored <= time_ms):
                 low = middle + 1
             else:
@@ -432,6 +467,7 @@ class MessageStore:
             encode = self.machine.snapshot()
             queues = self.queues.freeze(index)
             keys = self.keys.freeze(index)
+            gone = len(self.queues.expired or ())
             with trio.CancelScope(shield=True):  # waits for the disk only; half a sealing would be written twice
                 await self.queues.seal(queues, lineage)
                 await self.keys.seal(keys, lineage)
@@ -441,6 +477,9 @@ class MessageStore:
                 await write_snapshot(self.fs, Snapshot(lineage, at, machine, queues.keys, queues.lows, queues.ends))
                 self._snapshots = await remove_old(self.fs)
             self._snapshot_end = at.end
+            while gone and self.queues.expired:
+                gone -= 1
+                await self.fs.unlink(self.queues.expired.pop(0))
 
     async def recover(self) -> None:
         """Restore the newest snapshot that fits the log, else begin at its start. Called once, before dispatch."""
@@ -461,7 +500,8 @@ class MessageStore:
             self._snapshots = await remove_old(self.fs)
             self._snapshot_end = found.at.end
             if self.log.fault is None:
-                await self.forget_removed()
+                with suppress(TierError):  # retention tries again
+                    await self.forget_removed()
             break
         else:
             await self.queues.clear()
@@ -480,7 +520,9 @@ class MessageStore:
         except IndexDamaged as error:
             log.warning("index not whole; it is built again", extra={"detail": str(error)})
             try:
-                await rebuild_index(self.log, self.queues, self.keys, snapshot, self.machine.topic_id)
+                await rebuild_index(
+                    self.log, self.queues, self.keys, snapshot, self.machine.topic_id, self._move_indexes
+                )
             except (EntryDamaged, LookupError) as damage:
                 self.log.declare_lost(f"the index cannot be built again: {damage}")
 
@@ -506,7 +548,7 @@ class MessageStore:
             if self._forgotten_below < first:
                 try:
                     await self.queues.forget_below(self.log.first_position, first)
-                except IndexDamaged as error:
+                except (IndexDamaged, TierDamaged) as error:
                     await self._mend_index(error.path)
                     await self.queues.forget_below(self.log.first_position, first)
                 await self.keys.forget_below(first)
@@ -591,12 +633,18 @@ class MessageStore:
                 removable = min([removable, *spared])
         segments: list[SealedSegment] = []
         deleted, share = True, self.log.segment_bytes / total if total else 0.0
+        rules, young_ms = self.config.retention, 0
+        if self.tier is not None:
+            rules = replace(rules, disk_share_force=1.0)
         for info in infos:
             deleted = deleted and info.last_index <= removable and not await self.queues.holds_below(info.end_position)
-            segments.append(SealedSegment(info.last_index, await self._newest_ms(info.last_index), share, deleted))
+            newest_ms = young_ms or (0 if deleted else await self._newest_ms(info.last_index))
+            if self.tier is not None and self.clock.wall_ms() - newest_ms < rules.reserved_ms:
+                young_ms = newest_ms  # it stays, and so do all after it: none of them is fetched
+            segments.append(SealedSegment(info.last_index, newest_ms, share, deleted))
         count = expired(
             segments,
-            replace(self.config.retention, delete_hours=frozenset(range(24))) if any_hour else self.config.retention,
+            replace(rules, delete_hours=frozenset(range(24))) if any_hour else rules,
             now_ms=self.clock.wall_ms(),
             used_share=1 - free / total if total else 0.0,
             removable=removable,
@@ -626,6 +674,83 @@ class MessageStore:
         self._segment_times[last_index] = found
         return found
 
+    # -- tiering ---------------------------------------------------------------------------------------------------
+
+    async def run_tier(self, tier: TieredFiles) -> None:
+        """Move files to the tier, and delete there what retention has removed."""
+        swept, sweep_at, pause = (0, 0), 0.0, TIER_EVERY_S
+        while True:
+            await trio.sleep(pause)
+            try:
+                if tier.away or not sweep_at:
+                    await tier.probe()
+                while self.log.formed and self.log.fault is None:
+                    removed = self.log.first_index, len(self.queues.expired or ())
+                    if removed != swept or trio.current_time() >= sweep_at:
+                        swept, sweep_at = removed, trio.current_time() + SWEEP_EVERY_S
+                        await tier.sweep(self.log.lineage, self.log.first_index, self.log.first_position)
+                    if not await self.move_oldest(tier):
+                        break
+                pause = TIER_EVERY_S
+            except (OSError, StoreError, LookupError) as error:
+                pause = TIER_EVERY_S if tier.away else min(2 * pause, TIER_PAUSE_MAX_S)
+                if not tier.away:
+                    log.error("tiering failed, and is tried again", extra={"error": str(error)})
+
+    def local_bytes(self, tier: TieredFiles) -> int:
+        """What segments, side files, indexes and stubs take of the disk. The newest segment counts as a full one."""
+        segments = (len(self._local_segments(tier)) + 1) * self.log.segment_bytes
+        sides = 8 * (self.log.last.index - self.log.base.index)
+        return segments + sides + sum(each.size for each in self._local_indexes(tier)) + tier.stub_bytes
+
+    def _local_segments(self, tier: TieredFiles) -> list[SegmentInfo]:
+        return [each for each in self.log.sealed_segments() if segment_path(each.base_position) not in tier.moved]
+
+    def _local_indexes(self, tier: TieredFiles) -> list[IndexFile]:
+        return [each for each in (*self.queues.files(), *self.keys.files()) if each.path not in tier.moved]
+
+    async def move_oldest(self, tier: TieredFiles) -> bool:
+        """Where the disk holds too much, move the oldest segment and the indexes before it. False: none moves now."""
+        free, total = await self.fs.space()
+        crowded = total - free > total * self.config.retention.disk_share_max
+        if not crowded and self.local_bytes(tier) <= tier.config.local_bytes:
+            return False
+        if (oldest := self._movable(tier)) is not None and oldest.end_position > self._snapshot_end:
+            await self._try(self.snapshot, "snapshot not written")  # so that a start replays nothing from the tier
+        if (oldest := self._movable(tier)) is not None:
+            await tier.move(segment_path(oldest.base_position), self.log.lineage, check=partial(self._check, oldest))
+        await self._move_indexes()
+        return oldest is not None
+
+    def _movable(self, tier: TieredFiles) -> SegmentInfo | None:
+        """The oldest segment on the disk, if recovery will neither cut it nor read it."""
+        for oldest in self._local_segments(tier)[:1]:
+            if oldest.finished and oldest.last_index < self.log.marks.values.floor.index:
+                return oldest
+        return None
+
+    async def _check(self, segment: SegmentInfo) -> None:
+        """Rot is repaired from a peer, not moved. Raises `EntryDamaged`."""
+        index = segment.base_index
+        while index <= segment.last_index:
+            index = (await self.log.check(index, REBUILD_READ_BYTES))[-1].index + 1
+
+    async def _move_indexes(self) -> None:
+        """Index files follow the segments that they point into."""
+        if (tier := self.tier) is None:
+            return
+        moved = [
+            each.last_index for each in self.log.sealed_segments() if segment_path(each.base_position) in tier.moved
+        ]
+        for each in self._local_indexes(tier):
+            if (
+                moved
+                and each.last <= moved[-1]
+                and each.size >= MOVED_INDEX_BYTES
+                and each in self._local_indexes(tier)
+            ):
+                await tier.move(each.path, self.log.lineage, ends=each.ends)
+
     async def _try(self, work: Callable[[], object], phrase: str) -> None:
         try:
             await work()  # type: ignore[misc]  # any coroutine function, whatever it returns
@@ -644,7 +769,10 @@ async def open_message_store(
     is put in place first.
     """
     if config.cluster or config.group:
-        await check_identity(fs, cluster=config.cluster, group=config.group)
+        await check_identity(fs, cluster=config.cluster, group=config.group, tiered=config.tier is not None)
+    if config.tier is not None:
+        fs = TieredFiles(fs, config.tier, config.cluster, config.group)
+        await fs.load()
     if await finish_install(fs):
         log.warning("the log was installed from a peer")
     async with open_commit_log(
@@ -662,7 +790,11 @@ async def open_message_store(
             nursery.start_soon(store.run_marks)
             nursery.start_soon(store.run_snapshots)
             nursery.start_soon(store.run_retention)
-            nursery.start_soon(partial(scrub, commit_log, bytes_per_s=config.scrub_bytes_per_s))
+            nursery.start_soon(
+                partial(scrub, commit_log, bytes_per_s=config.scrub_bytes_per_s, moved=store.queues.moved)
+            )
+            if store.tier is not None:
+                nursery.start_soon(store.run_tier, store.tier)
             yield store
             nursery.cancel_scope.cancel()
         if commit_log.formed and commit_log.fault is None and store.failure is None:

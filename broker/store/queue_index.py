@@ -22,7 +22,7 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import accumulate
@@ -37,6 +37,7 @@ __all__ = [
     "UNIT_BYTES",
     "UNIT_WORDS",
     "IndexDamaged",
+    "IndexFile",
     "IndexSegment",
     "QueueIndex",
     "Run",
@@ -85,6 +86,17 @@ class Run:
     key: int
     first: int
     words: array[int]
+
+
+@dataclass(frozen=True, slots=True)
+class IndexFile:
+    """What tiering needs to know of a sealed file of either index."""
+
+    path: str
+    last: int
+    size: int
+    ends: tuple[int, int]
+    """Opening it reads so many bytes of its beginning and of its end."""
 
 
 @lru_cache(maxsize=512)
@@ -292,6 +304,10 @@ class QueueIndex:
         """Log index up to which units are in sealed files."""
         self._holder = 0
         """The queue that last had a message below a position that was asked for."""
+        self.moved: Container[str] = ()
+        """Files that lie in a tier. They are not merged: a snapshot must not need the tier."""
+        self.expired: list[str] | None = None
+        """Where there is a list, `forget_below` leaves the deletion of files to its owner."""
 
     # -- what readers ask ----------------------------------------------------------------------------------------------
 
@@ -301,6 +317,12 @@ class QueueIndex:
     def keys(self) -> Iterator[int]:
         """Every known queue, in order of creation."""
         return iter(self._queues)
+
+    def files(self) -> Iterator[IndexFile]:
+        """The sealed files, oldest first."""
+        for each in self._segments:
+            head = _HEAD.size + 4 + len(each.keys) * _ROW_BYTES
+            yield IndexFile(each.path, each.last, head + each.unit_count * UNIT_BYTES, (head, 0))
 
     def first_offset(self, key: int) -> int:
         """The oldest offset that can be read; 0 for an unknown queue."""
@@ -507,6 +529,8 @@ class QueueIndex:
         classes = [max(segment.unit_count, 1 << 10).bit_length() // 3 for segment in self._segments]
         for at in range(len(classes) - MERGE_FILES, -1, -1):
             some = self._segments[at : at + MERGE_FILES]
+            if any(each.path in self.moved for each in some):
+                continue
             if len(set(classes[at : at + MERGE_FILES])) == 1 and sum(s.unit_count for s in some) <= MERGE_UNITS_MAX:
                 return at
         return None
@@ -603,7 +627,10 @@ class QueueIndex:
             await self._raise_lows(segment, position, first_index)
             if segment.last < first_index:
                 self._segments.remove(segment)
-                await self._fs.unlink(segment.path)
+                if self.expired is None:
+                    await self._fs.unlink(segment.path)
+                else:
+                    self.expired.append(segment.path)
         for queue in self._queues.values():
             if queue.low >= queue.base and queue.words:
                 queue.low = max(queue.low, queue.base + _count_below(queue.words, position))

@@ -105,6 +105,10 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "diskSpaceCleanForciblyRatio": "a disk fuller than this deletes the oldest segments, expired or not",
         "diskReserveBytes": "room that producers may not fill, 5 % of the disk at most; 0: none",
         "cleanFileForciblyEnable": "false: never delete what has not expired",
+        "tierLocation": "where old segments [move to](tiering.md); empty: they stay",
+        "tierLocalBytes": "with a tier: what log and indexes keep on the local disk",
+        "tierCredentials": "the account of the tier's bucket",
+        "tierRegion": "the region that requests to the bucket are signed for",
     },
     "Topics and consumer groups": {
         "autoCreateTopicEnable": "the first message to an unknown topic creates it",

@@ -56,7 +56,7 @@ async def test_a_store_of_another_cluster_or_group_is_refused() -> None:
 async def test_a_newer_format_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     fs = memory()
     with monkeypatch.context() as patch:
-        patch.setattr("broker.store.identity.FORMAT", 2)
+        patch.setattr("broker.store.identity._WITHOUT_TIER", 3)
         await check_identity(fs, cluster="one", group="broker-a")
-    with pytest.raises(StoreRefused, match="format 2"):
+    with pytest.raises(StoreRefused, match="format 3"):
         await check_identity(fs, cluster="one", group="broker-a")

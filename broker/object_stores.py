@@ -1,0 +1,208 @@
+"""Where a tier lies: a folder, or a bucket of a server that speaks S3 (`broker.store.tier.ObjectStore`).
+
+Both block, and may hang for good. So they work in threads of their own, which a caller that gives up leaves behind.
+A bucket is reached at the configured endpoint with the configured account: nothing is discovered or redirected.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from pathlib import Path
+from typing import BinaryIO, Final, TypeVar, cast
+from urllib.parse import urlsplit
+
+import trio
+
+from broker.config import BrokerConfig
+from broker.store.errors import StoreRefused
+from broker.store.tier import COPY_BYTES, UPKEEP_S, ObjectStore, Read
+from trimq.wire.signature import Credentials
+
+__all__ = ["Bucket", "Folder", "object_store"]
+
+T = TypeVar("T")
+THREADS: Final = 16
+PART_BYTES: Final = 8 << 20
+CONNECT_S: Final = 3.0
+
+
+def object_store(config: BrokerConfig) -> ObjectStore:
+    """The tier that is configured. It is not asked anything yet. Raises `StoreRefused`."""
+    if config.tier_account is None:
+        return Folder(Path(config.tier))
+    return Bucket(config.tier, config.tier_account, config.tier_region)
+
+
+class _Source:
+    """Lets a thread read what the loop has."""
+
+    def __init__(self, read: Read) -> None:
+        self._read = read
+        self._at = 0
+
+    def read(self, size: int = COPY_BYTES, /) -> bytes:
+        data = trio.from_thread.run(self._read, self._at, size)
+        self._at += len(data)
+        return data
+
+
+class _Blocking(ABC):
+    def __init__(self) -> None:
+        self._threads = trio.CapacityLimiter(THREADS)
+
+    async def put(self, name: str, size: int, read: Read) -> None:
+        await self._run(lambda: self._put(name, size, _Source(read)))
+
+    async def get(self, name: str, at: int, size: int) -> bytes:
+        return await self._run(lambda: self._get(name, at, size))
+
+    async def names(self, prefix: str) -> list[str]:
+        return await self._run(lambda: self._names(prefix))
+
+    async def delete(self, name: str) -> None:
+        await self._run(lambda: self._delete(name))
+
+    async def _run(self, call: Callable[[], T]) -> T:
+        return await trio.to_thread.run_sync(call, abandon_on_cancel=True, limiter=self._threads)
+
+    @abstractmethod
+    def _put(self, name: str, size: int, source: _Source) -> None: ...
+
+    @abstractmethod
+    def _get(self, name: str, at: int, size: int) -> bytes: ...
+
+    @abstractmethod
+    def _names(self, prefix: str) -> list[str]: ...
+
+    @abstractmethod
+    def _delete(self, name: str) -> None: ...
+
+
+class Folder(_Blocking):
+    """The root is never made here: where it is missing, a mount is, and files would land on the disk below it."""
+
+    def __init__(self, root: Path) -> None:
+        super().__init__()
+        self._root = root
+
+    def __str__(self) -> str:
+        return str(self._root)
+
+    def _put(self, name: str, size: int, source: _Source) -> None:
+        self._check_root()
+        folders = [self._root / each for each in reversed(Path(name).parents)]
+        for folder in folders[1:]:
+            folder.mkdir(exist_ok=True)
+        # Each attempt has a file of its own: one that was given up may still be writing.
+        owner = name.rpartition("@")[2]
+        for left in folders[-1].glob(f"part-{owner}-*"):
+            left.unlink(missing_ok=True)
+        part = folders[-1] / f"part-{owner}-{os.getpid()}-{id(source)}"
+        with part.open("xb") as file:
+            shutil.copyfileobj(source, file, COPY_BYTES)
+            file.flush()
+            os.fsync(file.fileno())
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # it is to be read back from the medium
+        part.replace(self._root / name)
+        for folder in folders:
+            descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
+
+    def _get(self, name: str, at: int, size: int) -> bytes:
+        try:
+            with (self._root / name).open("rb") as file:
+                file.seek(at)
+                return file.read(size)
+        except FileNotFoundError:
+            self._check_root()
+            return b""
+
+    def _names(self, prefix: str) -> list[str]:
+        folder, _, start = prefix.rpartition("/")
+        try:
+            return sorted(f"{folder}/{name}" for name in os.listdir(self._root / folder) if name.startswith(start))
+        except FileNotFoundError:
+            self._check_root()
+            return []
+
+    def _delete(self, name: str) -> None:
+        (self._root / name).unlink(missing_ok=True)
+
+    def _check_root(self) -> None:
+        if not self._root.is_dir():
+            raise OSError("there is no such folder: make it, or mount it")
+
+
+class Bucket(_Blocking):
+    """`location` is `http[s]://host[:port]/bucket[/prefix]`."""
+
+    def __init__(self, location: str, account: Credentials, region: str) -> None:
+        super().__init__()
+        try:
+            import minio
+            import urllib3
+        except ImportError:
+            raise StoreRefused("a tier in a bucket needs a library: pip install 'trimq[s3]'") from None
+        url = urlsplit(location)
+        self._location = location
+        self._bucket, _, self._prefix = f"{url.path.strip('/')}/".partition("/")
+        self._refusal = minio.S3Error
+        connections = urllib3.PoolManager(
+            maxsize=THREADS,
+            timeout=urllib3.Timeout(connect=CONNECT_S, read=UPKEEP_S),
+            retries=urllib3.Retry(2, connect=0, redirect=False, status_forcelist=(500, 502, 503, 504)),
+        )
+        try:
+            self._client = minio.Minio(
+                endpoint=url.netloc,
+                access_key=account.user,
+                secret_key=account.secret,
+                secure=url.scheme == "https",
+                region=region,
+                http_client=connections,
+            )
+        except ValueError as error:
+            raise StoreRefused(f"tierLocation = {location!r}: {error}") from None
+
+    def __str__(self) -> str:
+        return self._location
+
+    async def _run(self, call: Callable[[], T]) -> T:
+        try:
+            return await super()._run(call)
+        except self._refusal as error:
+            raise OSError(f"{error.code}: {error.message}") from None
+        except Exception as error:  # of three libraries, which have no common base
+            raise OSError(str(getattr(error, "reason", error))[:300]) from None
+
+    def _put(self, name: str, size: int, source: _Source) -> None:
+        data = cast("BinaryIO", source)
+        self._client.put_object(
+            self._bucket, self._prefix + name, data, size, part_size=PART_BYTES, num_parallel_uploads=1
+        )
+
+    def _get(self, name: str, at: int, size: int) -> bytes:
+        try:
+            answer = self._client.get_object(self._bucket, self._prefix + name, offset=at, length=size)
+        except self._refusal as error:
+            if error.code in ("NoSuchKey", "InvalidRange"):
+                return b""
+            raise
+        try:
+            return bytes(answer.read(size))
+        finally:
+            answer.close()
+            answer.release_conn()
+
+    def _names(self, prefix: str) -> list[str]:
+        found = self._client.list_objects(self._bucket, prefix=self._prefix + prefix)
+        return [str(each.object_name).removeprefix(self._prefix) for each in found]
+
+    def _delete(self, name: str) -> None:
+        self._client.remove_object(self._bucket, self._prefix + name)

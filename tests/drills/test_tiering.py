@@ -1,0 +1,24 @@
+"""The drill of tiering in small, with a folder; then a backup of what lies there."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.backup.test_backup import run
+from tests.drills.tiering import drill
+from tests.support.processes import local_cluster
+from trimq.testing.status import wait_ready_blocking
+
+
+@pytest.mark.slow
+@pytest.mark.computes
+def test_what_has_moved_is_read_back_through_kills_and_backed_up(tmp_path: Path) -> None:
+    with local_cluster(tmp_path / "cluster", groups=1, tierLocation=str(tmp_path), tierLocalBytes="0") as cluster:
+        trio.run(drill, cluster, 48)
+        wait_ready_blocking(cluster, all_replicas=True)
+        saved = json.loads(run("backup", tmp_path / "b", "-n", cluster.namesrv_address, "-t", "T", "--json").stdout)
+        assert (saved["messages"], saved["expired"]) == (48, 0)
