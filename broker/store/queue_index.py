@@ -647,7 +647,8 @@ class QueueIndex:
                 queue.low = end
             else:
                 words = await segment.read(row, first, segment.counts[row])
-                queue.low = max(queue.low, first + _count_below(words, position))
+                if gone := _count_below(words, position):  # else the queue may begin in a row before this one
+                    queue.low = max(queue.low, first + gone)
 
 
 def _join(by_key: dict[int, Run], before: Run, run: Run) -> None:

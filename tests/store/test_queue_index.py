@@ -167,3 +167,13 @@ async def test_a_flipped_bit_in_a_run_or_a_directory_is_noticed() -> None:
     await again.restore(sealing.keys, sealing.lows, sealing.ends, 5, LINEAGE)
     with pytest.raises(IndexDamaged):
         await again.units(1, 0, 10)
+
+
+async def test_retention_within_a_long_run_keeps_the_rest_of_it() -> None:
+    index = await fresh(MemoryFileSystem())
+    for offset in range(10_000):
+        index.append(1, offset, offset * 100, 100, 0)
+    await index.seal(index.freeze(100), LINEAGE)
+    for first_index, low in ((2, 100), (51, 5_000)):
+        await index.forget_below(low * 100, first_index)
+        assert index.first_offset(1) == low
