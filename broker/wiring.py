@@ -32,6 +32,7 @@ from broker.features.admin.routes import Administration
 from broker.features.admin.topics import TopicAdmin
 from broker.features.assignment import AssignmentProcessor
 from broker.features.clients import ClientProcessor, Housekeeping
+from broker.features.compaction import Compaction
 from broker.features.consumer_groups import INHERIT_S, Goodbyes, Leases, Members
 from broker.features.consumer_lag import ConsumerLag
 from broker.features.consumers import ConsumerProcessor
@@ -383,6 +384,7 @@ class Wiring:
                 revive.run_term,
                 moves.run_term,
                 retention.run_term,
+                Compaction(replica).run_term,
                 members.run_term,
                 members.expire_inherited,
                 partial(log_in_sync, state, intake, replicator),

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from trimq.client.pull_consumer import PullConsumer
     from trimq.client.push_consumer import PushConsumer
     from trimq.client.request_reply import Reply
+    from trimq.client.table import Table
     from trimq.client.transactions import Outcome, Transaction
     from trimq.message.allocation import (
         Averagely,
@@ -78,6 +79,7 @@ __all__ = [
     "Sql",
     "Start",
     "Suspend",
+    "Table",
     "Tag",
     "Transaction",
     "connect",
@@ -105,6 +107,7 @@ _HOME = {
     "SendStream": "trimq.client.producer",
     "Sql": "trimq.client.model",
     "Start": "trimq.client.model",
+    "Table": "trimq.client.table",
     "Tag": "trimq.client.model",
     "Transaction": "trimq.client.transactions",
     "Averagely": "trimq.message.allocation",

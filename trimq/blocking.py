@@ -23,7 +23,17 @@ import os
 import ssl
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    ItemsView,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+    ValuesView,
+)
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, ExitStack, contextmanager, suppress
 from contextvars import Context
@@ -72,6 +82,7 @@ from trimq.client.push_consumer import PushConsumer as AsyncPushConsumer
 from trimq.client.push_consumer import open_push_consumer
 from trimq.client.request_reply import Reply
 from trimq.client.routes import Route
+from trimq.client.table import Table as AsyncTable
 from trimq.client.transactions import Outcome
 from trimq.client.transactions import Transaction as AsyncTransaction
 from trimq.errors import BadRequest
@@ -115,6 +126,7 @@ __all__ = [
     "Sql",
     "Start",
     "Suspend",
+    "Table",
     "Tag",
     "Transaction",
     "connect",
@@ -520,6 +532,52 @@ class PullConsumer:
         self._portal.call(partial(self._consumer.commit, offsets))
 
 
+class Table(Mapping[str, bytes]):
+    """See `trimq.Table`. Another thread keeps it up to date: `copy`, `items` and `values` give one moment of it."""
+
+    def __init__(self, table: AsyncTable, portal: Portal) -> None:
+        self._table = table
+        self._portal = portal
+
+    def __getitem__(self, key: str) -> bytes:
+        return self._table[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.copy())
+
+    def __len__(self) -> int:
+        return len(self._table)
+
+    def __repr__(self) -> str:
+        return repr(self._table)
+
+    def copy(self) -> dict[str, bytes]:
+        """The table as it is now."""
+        return self._table.copy()
+
+    def items(self) -> ItemsView[str, bytes]:
+        return self.copy().items()
+
+    def values(self) -> ValuesView[bytes]:
+        return self.copy().values()
+
+    def put(self, key: str, value: bytes | str, *, timeout: float | None = None) -> Receipt:
+        """Store a value and return when this table has it."""
+        return self._portal.call(partial(self._table.put, key, value), timeout)
+
+    def delete(self, key: str, *, timeout: float | None = None) -> None:
+        """Delete a key, whether it exists or not."""
+        self._portal.call(partial(self._table.delete, key), timeout)
+
+    def sync(self, *, timeout: float | None = None) -> None:
+        """Return when the table has all that was acknowledged before this call."""
+        self._portal.call(self._table.sync, timeout)
+
+    def changes(self) -> Iterator[tuple[str, bytes | None]]:
+        """Keys that change from now on, with their values; None for one that was deleted."""
+        return self._portal.iterate(self._portal.act(self._table.changes))
+
+
 class PushConsumer:
     """See `trimq.PushConsumer`. Several threads may iterate over it at the same time."""
 
@@ -617,11 +675,19 @@ class Admin:
         self._portal = portal
 
     def create_topic(
-        self, name: str, *, queues: int = 8, groups: Sequence[str] | None = None, priority: bool = False
+        self,
+        name: str,
+        *,
+        queues: int = 8,
+        groups: Sequence[str] | None = None,
+        priority: bool = False,
+        compacted: bool = False,
     ) -> Topic:
         """Create a topic, or change its number of queues."""
         return self._portal.call(
-            partial(self._admin.create_topic, name, queues=queues, groups=groups, priority=priority)
+            partial(
+                self._admin.create_topic, name, queues=queues, groups=groups, priority=priority, compacted=compacted
+            )
         )
 
     def topics(self, *, system: bool = False) -> Sequence[Topic]:
@@ -787,6 +853,12 @@ class Client:
         """Read queues by hand."""
         with self._portal.open(open_pull_consumer(self._client.instance, options)) as opened:
             yield PullConsumer(opened, self._portal)
+
+    @contextmanager
+    def table(self, topic: str) -> Iterator[Table]:
+        """The newest value of each key of a compacted topic, kept up to date."""
+        with self._portal.open(self._client.table(topic)) as opened:
+            yield Table(opened, self._portal)
 
 
 @contextmanager

@@ -42,12 +42,13 @@ import anyio
 import anyio.to_thread
 
 from trimq.client.connection import Instance, refusal
-from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, is_postponed, prepare, send_fields
+from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, expiry, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, from_ms, to_ms
 from trimq.client.routes import Route, interleave, pick_by_key
 from trimq.client.timing import open_background
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
+from trimq.message.properties import EXPIRES
 from trimq.remoting.system import SystemClock
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -120,12 +121,13 @@ def create(db: Connection) -> None:
 def put(db: Connection, message: Message) -> str:
     """Write a message into the outbox, as part of the connection's transaction; returns its unique id.
 
-    Raises `BadRequest` for a message that no broker would take. A `delay` counts from now on.
+    Raises `BadRequest` for a message that no broker would take. `delay` and `ttl` count from now on.
     """
     prepare(message, COMPRESS_OVER)  # refuse here what can be refused, while the caller can still do something
     at = None if message.at is None else to_ms(message.at)
     if message.delay is not None:
         at = SystemClock().wall_ms() + round(message.delay / timedelta(milliseconds=1))
+    expires = {} if message.ttl is None else {EXPIRES: str(expiry(message, message.ttl))}
     fields = {
         "id": message.id,
         "tag": message.tag,
@@ -133,7 +135,7 @@ def put(db: Connection, message: Message) -> str:
         "order_key": message.order_key,
         "at": at,
         "delay_level": message.delay_level,
-        "properties": dict(message.properties),
+        "properties": {**message.properties, **expires},
         "flag": message.flag,
     }
     priority = {} if message.priority is None else {"priority": message.priority}  # 0 is one

@@ -168,6 +168,8 @@ class ConsumerLag(Feature):
             read.set()
 
     async def _position(self, key: int, offset: int) -> int:
+        if offset < self._store.queues.first_unit(key) and key in self._state.compacted:
+            return 0
         return (await self._store.queues.units(key, offset, 1))[0]
 
     async def _once(self, read: Callable[..., Awaitable[int]], *place: int) -> int:

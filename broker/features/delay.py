@@ -19,7 +19,7 @@ import trio
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.log.requests import PutMessage, Refused
-from broker.metadata.ops import Op, Progress, Scalar, TopicPut, key_of, tid_of
+from broker.metadata.ops import CompactedTopicPut, Op, Progress, Scalar, TopicPut, key_of, tid_of
 from broker.metadata.topics import TopicInfo
 from broker.replication.base import Busy, EntryFate, Outcome
 from trimq.message import properties
@@ -162,7 +162,7 @@ class DeliveryLoop(Feature, ABC):
 
     def _with_topic(self, message: PutMessage | None, record: Record) -> PutMessage | None:
         """The message, if there is still a topic for it. An operator may have deleted that while it waited."""
-        if message is None or type(self._intake.view.topic(message.topic)) is not TopicPut:
+        if message is None or type(self._intake.view.topic(message.topic)) not in (TopicPut, CompactedTopicPut):
             log.warning(
                 "delayed message dropped: its topic does not exist any more",
                 extra={"topic": message.topic.decode() if message else "", "position": record.position},

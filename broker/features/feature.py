@@ -5,13 +5,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
 
+from broker.filter.selection import EXPIRING, Selection, Unexpired
 from broker.metadata import ops
 from broker.server.request import Refused
 from trimq.errors import TrimqError
+from trimq.message.names import RETRY_PREFIX
 from trimq.wire.body.group import Hello
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -68,6 +71,14 @@ class Feature:
         self._clock = replica.clock
         self._counters = replica.counters
         self._access = replica.access
+
+    def _deliverable(self, wanted: Selection, topic: str, group: str) -> Selection | Unexpired:
+        """The filter with which to read for a consumer."""
+        noted = self._state.tables.progress.values
+        if (EXPIRING, RETRY_PREFIX) in noted and ((EXPIRING, topic) in noted or topic.startswith(RETRY_PREFIX)):
+            count = partial(self._counters.add, "expired_messages", 1, topic, group)
+            return Unexpired(wanted, self._clock.wall_ms, count)
+        return wanted
 
 
 class Peers(Feature):

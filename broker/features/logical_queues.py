@@ -514,7 +514,7 @@ class LogicalQueues(Feature):
     async def _records(self, header: PullHeader, key: int, first: int, end: int) -> Command:
         offset, body = max(header.queue_offset, first), b""
         if offset < end:
-            wanted = self._serving.pulls.selection(header)
+            wanted = self._deliverable(self._serving.pulls.selection(header), header.topic, header.consumer_group)
             asked = key, offset, header.max_msg_nums, header.max_msg_bytes or 0, wanted.codes, wanted.test
             found = self._store.get(*asked)
             if isinstance(found, NeedDisk):

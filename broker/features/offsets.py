@@ -389,7 +389,7 @@ class FirstOffset:
         """Is this queue read from its first message by default? Raises `NotInMemory`."""
         if topic.startswith(RETRY_PREFIX):
             return True
-        if self._queues.first_offset(key) > 0:
+        if self._queues.first_offset(key) > 0 or self._queues.first_unit(key) > 0:  # expired, or compacted
             return False
         if self._queues.next_offset(key) == 0:
             return True

@@ -316,9 +316,8 @@ class PullProcessor(Feature):
         if not low <= pull.scanned < end:
             self._outside(pull, low, end, may_hold)
             return
-        found = self._store.get(
-            pull.key, pull.scanned, pull.max_count, pull.max_bytes, pull.filter.codes, pull.filter.test
-        )
+        wanted = self._deliverable(pull.filter, pull.topic, pull.group)
+        found = self._store.get(pull.key, pull.scanned, pull.max_count, pull.max_bytes, wanted.codes, wanted.test)
         if isinstance(found, NeedDisk):
             self._from_disk(pull, may_hold)
         else:
@@ -363,10 +362,9 @@ class PullProcessor(Feature):
             count, size = pull.max_count, pull.max_bytes
             if client_of(pull.reply) is None:
                 count, size = min(count, self._config.cold_count), min(size, self._config.cold_bytes)
+            wanted = self._deliverable(pull.filter, pull.topic, pull.group)
             try:
-                found = await self._store.get_from_disk(
-                    pull.key, pull.scanned, count, size, pull.filter.codes, pull.filter.test
-                )
+                found = await self._store.get_from_disk(pull.key, pull.scanned, count, size, wanted.codes, wanted.test)
             except LookupError:
                 self._outside(pull, *self._bounds(pull.key), False)  # retention was faster
                 return

@@ -19,7 +19,7 @@ import trio
 
 from broker.features.feature import Feature, Peers, ReplicaContext
 from broker.log.requests import OutcomeUnknown
-from broker.metadata.ops import TRIM_LEVEL, Trim, key_of, queue_of, tid_of
+from broker.metadata.ops import LEVEL_4, TRIM_LEVEL, CompactedTopicPut, Trim, key_of, queue_of, tid_of
 from broker.metadata.topics import TopicInfo
 from broker.server.request import Refused, Request
 from broker.store.errors import StoreError
@@ -74,6 +74,8 @@ class TopicRetention(Feature):
         """Get ready to delete from a topic, now or at this age. Raises `Refused`."""
         if names.is_system_topic(topic) or names.is_reserved(topic):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {topic} belongs to the system and keeps its messages")
+        if isinstance(self._intake.view.topic(topic.encode()), CompactedTopicPut):
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"{topic} is compacted: delete its keys, or the topic")
         kept_ms = self._store.config.retention.reserved_ms
         if age_ms > kept_ms:
             raise Refused(
@@ -82,6 +84,12 @@ class TopicRetention(Feature):
                 f" {kept_ms / 3_600_000:g}: raise fileReservedTime first",
             )
         await self._peers.raise_level(TRIM_LEVEL, "retention by topic")
+
+    async def allow_compaction(self, topic: str) -> None:
+        """Get ready to create a compacted topic. Raises `Refused`."""
+        if names.is_system_topic(topic) or names.is_derived(topic):
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {topic} belongs to the system and keeps its messages")
+        await self._peers.raise_level(LEVEL_4, "compaction")
 
     async def purge(self, request: Request) -> bytes:
         """Code 9023: delete a topic's messages, or those stored before a time. Queues and offsets stay."""

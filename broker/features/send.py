@@ -23,11 +23,13 @@ from broker.config import BrokerConfig
 from broker.features.delay_routing import TIMER_KEYS, Placing
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.transactions import HALF_TOPIC, halve
+from broker.filter.selection import EXPIRING, expiry_ms
+from broker.log.admission import Intake
 from broker.log.dedup import same_id
 from broker.log.requests import Answer, PutMessage, refusal_frame
 from broker.log.sends import born_host
 from broker.metadata.groups import settings_of
-from broker.metadata.ops import LogicalTopicPut
+from broker.metadata.ops import CompactedTopicPut, LogicalTopicPut, Progress
 from broker.metadata.topics import TopicInfo
 from broker.metadata.transactions import OPEN_MAX
 from broker.replication.base import Busy, NotLeader, ReplyTo
@@ -50,6 +52,7 @@ log = logging.getLogger(__name__)
 
 MAX_RECONSUME_VERSION = 121
 """V3_4_9: from here on a client's own maxReconsumeTimes counts."""
+_EXPIRES = properties.EXPIRES.encode()
 
 
 class SendProcessor(Feature):
@@ -113,6 +116,9 @@ class SendProcessor(Feature):
                 ResponseCode.MESSAGE_ILLEGAL,
                 f"body of {len(request.body)} bytes is over maxMessageSize, {self._config.max_message_bytes}",
             )
+        if type(info) is CompactedTopicPut:
+            for raw in [each.properties for each in self._elements(request.body)] if batch else [head.properties]:
+                _check_keyed(raw, topic)
         if batch:
             self._put_batch(head, request, reply)
         else:
@@ -157,6 +163,7 @@ class SendProcessor(Feature):
             if key:
                 self._cancel(request.header.topic, key, later(request, reply, ours=head.sequence is not None))
                 return
+            _note_expiry(self._intake, head, head.properties)
             self._special(head, found)
         self._intake.sends.put(head, later(request, reply, ours=head.sequence is not None))
         self._counters.took(1, len(head.body), request.header.topic)
@@ -187,6 +194,9 @@ class SendProcessor(Feature):
     def _put_batch(self, head: PutMessage, request: Typed[SendHeader], reply: ReplyTo) -> None:
         answer = later(request, reply, ours=head.sequence is not None)
         elements = self._intake.sends.plain_batch(head, request.body) or self._elements(request.body)
+        if isinstance(elements, list) and _EXPIRES in request.body:
+            for each in elements:
+                _note_expiry(self._intake, head, each.properties)
         self._intake.sends.put_elements(head, elements, answer)
         self._counters.took(len(elements), len(request.body), request.header.topic)
 
@@ -272,6 +282,33 @@ def _prioritise(message: PutMessage, info: TopicInfo) -> None:
         message.queue_id = min(priority, info.write_queues - 1)
 
 
+def _check_keyed(raw: bytes, topic: str) -> None:
+    """Raises `Refused` for properties that a compacted topic does not take."""
+    if not (properties.get(raw, b"KEYS") or b"").strip():
+        raise Refused(ResponseCode.MESSAGE_ILLEGAL, f"Required message key is missing: {topic} is compacted by key")
+    if properties.get(raw, _EXPIRES):
+        raise Refused(
+            ResponseCode.MESSAGE_ILLEGAL,
+            f"{topic} is compacted, where a time to live would bring an older value back: delete the key instead",
+        )
+
+
+def _note_expiry(intake: Intake, head: PutMessage, raw: bytes) -> None:
+    """If these properties have a time to live, have the readers of the topic look for it. Raises `Refused`."""
+    said, topic = properties.get(raw, _EXPIRES), head.topic.decode()
+    if said is None or topic.startswith(names.DLQ_PREFIX):
+        return
+    if expiry_ms(raw) is None:
+        raise Refused(
+            ResponseCode.MESSAGE_ILLEGAL,
+            f"{properties.EXPIRES}={said[:30].decode(errors='replace')} is no time in milliseconds since 1970:"
+            f" now is {intake.log_time()}",
+        )
+    if intake.view.tables.progress.get(EXPIRING, topic) is None:
+        intake.ensure_topic(head.topic, default_topic=head.default_topic, default_queues=head.default_queues)
+        intake.put_ops([Progress(EXPIRING, name, 1) for name in (topic, names.RETRY_PREFIX)])
+
+
 def _may_wait(raw: bytes) -> bool:
     """Whether a careful look is needed: these properties, or one in this whole batch, may ask for a delay or a half
     message."""
@@ -314,6 +351,8 @@ class AtomicProcessor(Feature):
             sequence = header.sequence
         except ProtocolError as error:
             raise Refused(ResponseCode.MESSAGE_ILLEGAL, str(error)) from None
+        for message in messages:
+            _note_expiry(self._intake, message, message.properties)
         answer = later(request, reply, ours=True)
         if header.again:
             try:
@@ -340,6 +379,8 @@ class AtomicProcessor(Feature):
                 f"a message of {len(body)} bytes with properties of {len(raw)}:"
                 f" at most {self._config.max_message_bytes} and {properties.MAX_BYTES} are allowed",
             )
+        if isinstance(info, CompactedTopicPut):
+            _check_keyed(raw, topic)
         raw = properties.without(raw, *properties.MARKS)
         found = properties.parse(raw)
         if found.get("TRAN_MSG") == "true" or found.get("DELAY") or any(key in found for key in TIMER_KEYS):

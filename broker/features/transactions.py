@@ -40,7 +40,7 @@ from broker.features.delay_routing import Placing
 from broker.features.feature import Feature, ReplicaContext
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.clients import Link
-from broker.metadata.ops import TopicPut
+from broker.metadata.ops import CompactedTopicPut, TopicPut
 from broker.metadata.transactions import End, Ended, Half, HalfChecked, HalfEnd, OpenHalf
 from broker.server.client_calls import ClientReach
 from broker.server.request import Request
@@ -442,7 +442,7 @@ class TransactionProcessor(Feature):
 
     def _commit(self, half: Record, request: Request) -> None:
         message = committed(half)
-        if message is None or type(self._intake.view.topic(message.topic)) is not TopicPut:
+        if message is None or type(self._intake.view.topic(message.topic)) not in (TopicPut, CompactedTopicPut):
             raise Refused(
                 ResponseCode.TOPIC_NOT_EXIST,
                 f"the topic of this transaction does not exist any more:"

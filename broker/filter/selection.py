@@ -9,19 +9,33 @@ What is kept is bounded by the length of all expressions together (compiled, one
 refusals are kept as well, and the least recently used goes first. Tag expressions are cheap and compiled on the spot; a
 SQL92 condition that is not known yet is worth a turn of its own (`known` says so by None), since a long one takes
 milliseconds.
+
+**Time to live** is one more test (`Unexpired`), for topics that have ever been sent a message with one. The leader
+notes these in the log, before that message; reads of other topics look at no record.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, TypeAlias
 
 from broker.filter.sql import Condition, Look, compile_sql
 from trimq.message import properties
-from trimq.message.tags import ALL, FilterError, TagFilter, parse_tags
+from trimq.message.tags import ALL, FilterError, TagFilter, parse_tags, tags_code
 
-__all__ = ["ALL", "FilterCache", "FilterError", "Selection", "SqlFilter", "parse_filter"]
+__all__ = [
+    "ALL",
+    "EXPIRING",
+    "FilterCache",
+    "FilterError",
+    "Selection",
+    "SqlFilter",
+    "Unexpired",
+    "expiry_ms",
+    "parse_filter",
+]
 
 
 PARSE_FROM = 4
@@ -56,6 +70,47 @@ class SqlFilter:
 
 Selection: TypeAlias = "TagFilter | SqlFilter"
 """`codes` are the tag hashes wanted (None: all), `test` the test of property bytes (None: none)."""
+
+
+EXPIRING: Final = "expiring"
+"""The kind of progress (op 11) whose keys are those topics. `%RETRY%` stands for all retry topics."""
+_EXPIRES: Final = properties.EXPIRES.encode()
+
+
+def expiry_ms(raw: bytes) -> int | None:
+    """When a message with these properties expires. None: never, or what it says is no time in milliseconds."""
+    said = properties.get(raw, _EXPIRES)
+    return int(said) if said is not None and said.isdigit() and 13 <= len(said) <= 15 else None
+
+
+@dataclass(slots=True)
+class Unexpired:
+    """What a selection wants, without the messages whose time to live is over. For one read."""
+
+    wanted: Selection
+    now_ms: Callable[[], int]
+    count: Callable[[], None]
+    """Called for each wanted message that has expired."""
+    codes = None
+
+    @property
+    def test(self) -> Unexpired:
+        return self
+
+    @property
+    def cost(self) -> int:
+        return 1 + (self.wanted.test.cost if self.wanted.test is not None else 0)
+
+    def __call__(self, raw: bytes) -> bool:
+        codes, test = self.wanted.codes, self.wanted.test
+        if codes is not None and tags_code(properties.get(raw, b"TAGS") or b"") not in codes:
+            return False
+        if test is not None and not test(raw):
+            return False
+        if (expiry := expiry_ms(raw)) is not None and expiry <= self.now_ms():
+            self.count()
+            return False
+        return True
 
 
 def _look(raw: bytes, looks: int) -> Look:

@@ -50,6 +50,8 @@ __all__ = [
     "LEVEL_OF",
     "OP_BYTES_MAX",
     "TRIM_LEVEL",
+    "Compacted",
+    "CompactedTopicPut",
     "ConfigPut",
     "ControlError",
     "Feature",
@@ -348,6 +350,44 @@ class LogicalTopicPut(TopicPut):
 
 
 @dataclass(frozen=True, slots=True)
+class CompactedTopicPut(TopicPut):
+    """The same for a compacted topic. The attribute alone makes none: early versions stored it without any effect."""
+
+    code: ClassVar[int] = 50
+
+    def fields(self) -> list[Raw]:
+        return [TopicPut.fields(self)]
+
+    @classmethod
+    def read(cls, raw: Sequence[Raw]) -> CompactedTopicPut:
+        (topic,) = raw
+        return cls(*TopicPut.read(topic).fields())
+
+
+@dataclass(frozen=True, slots=True)
+class Compacted:
+    """Of the offsets from `first` to before `end`, a queue has these records and no others."""
+
+    code: ClassVar[int] = 51
+    tid: int
+    queue: int
+    first: int
+    """0, or the end of a block."""
+    end: int
+    records: bytes = field(repr=False)
+
+    def fields(self) -> list[Raw]:
+        return [self.tid, self.queue, self.first, self.end, self.records]
+
+    @classmethod
+    def read(cls, raw: Sequence[Raw]) -> Compacted:
+        tid, queue, first, end, records = raw
+        if type(records) is not bytes:
+            raise ValueError(f"{records!r:.40} are no records")
+        return cls(integer(tid, 1, ID_MAX), integer(queue, 0, QUEUE_MAX), integer(first), integer(end), records)
+
+
+@dataclass(frozen=True, slots=True)
 class TopicDel:
     """Delete a topic with its queues, offsets and locks. The same name later gets a new tid."""
 
@@ -631,6 +671,7 @@ Op: TypeAlias = (
     | AccountDel
     | Audited
     | Trim
+    | Compacted
 )
 
 _READERS: dict[int, Callable[[Sequence[Raw]], Op]] = {
@@ -662,6 +703,8 @@ _READERS: dict[int, Callable[[Sequence[Raw]], Op]] = {
     AccountDel.code: AccountDel.read,
     Audited.code: Audited.read,
     Trim.code: Trim.read,
+    CompactedTopicPut.code: CompactedTopicPut.read,
+    Compacted.code: Compacted.read,
     LogicalTopicPut.code: LogicalTopicPut.read,
 }
 
@@ -675,6 +718,7 @@ LEVEL_OF: Mapping[int, int] = {
     **dict.fromkeys(_READERS, 1),
     **dict.fromkeys((AccountPut.code, AccountDel.code, Audited.code), ACCOUNTS_LEVEL),
     Trim.code: TRIM_LEVEL,
+    **dict.fromkeys((CompactedTopicPut.code, Compacted.code), LEVEL_4),
     LogicalTopicPut.code: TRIM_LEVEL,
 }
 """The feature level from which a code may be written."""

@@ -33,6 +33,7 @@ from broker.metadata.topics import Topics
 from broker.metadata.transactions import Transactions
 from broker.store.dispatch import Columns
 from broker.store.entry import Entry, EntryKind
+from broker.store.queue_index import Block, Blocks
 
 if TYPE_CHECKING:
     from trimq.message.record import RecordHead
@@ -57,6 +58,8 @@ class GroupState:
         self.tables = Applied()
         self.producers = Producers()
         self.id_window = IdWindow(period_ms=window_ms, count_max=window_count)
+        self.compacted: dict[int, Blocks] = {}
+        """Each queue of a compacted topic, by its key. The queue index reads the same dict."""
         self.membership_payload = b""
         """Of the newest applied membership entry: snapshots carry it."""
         self.applied_index = 0
@@ -148,9 +151,17 @@ class GroupState:
                 self._runs = op.runs
             elif type(op) is ops.OwnRecords:
                 self._own = op.ranges
+            elif type(op) is ops.Compacted:
+                self._enter_block(entry, op)
             else:
                 self.tables.apply(op, log_time)
                 self._note(entry, op)
+
+    def _enter_block(self, entry: Entry, op: ops.Compacted) -> None:
+        key = ops.key_of(op.tid, op.queue)
+        if (blocks := self.compacted.get(key)) is not None:  # else its topic was deleted during the pass
+            blocks.put(op.first, Block(op.end, entry.position + entry.data.index(op.records), len(op.records)))
+            self._told.extend(partial(tell, key, op.end) for tell in self.on_trimmed)
 
     def topic_id(self, topic: bytes) -> int:
         """The id under which a record's queue is kept. KeyError: the log is broken."""
@@ -201,6 +212,11 @@ class GroupState:
             self.topics_changed = entry.index
             if isinstance(op, ops.TopicDel):
                 self._told.extend(partial(tell, op.tid) for tell in self.on_topic_removed)
+                for key in [key for key in self.compacted if ops.tid_of(key) == op.tid]:
+                    del self.compacted[key]
+            elif isinstance(op, ops.CompactedTopicPut):
+                for queue in range(max(op.read_queues, op.write_queues)):
+                    self.compacted.setdefault(ops.key_of(op.tid, queue), Blocks())
             self._once(self.on_topics)
         elif isinstance(op, ops.Trim):
             for queue, first in op.firsts:
@@ -248,6 +264,8 @@ class GroupState:
             "topics_changed": self.topics_changed,
             "membership": self.membership_payload,
         }
+        if self.compacted:
+            head["compacted"] = {key: list(blocks.rows) for key, blocks in self.compacted.items()}
         if self.topics.logical:
             head["format"] = SNAPSHOT_WITH_LOGICAL_QUEUES
         if self.settings.feature_level >= ops.LEVEL_4:
@@ -267,6 +285,9 @@ class GroupState:
             for name, table in self._by_name().items():
                 table.restore(raw[name])
             self.accounts.restore(raw.get("accounts", {"accounts": [], "trail": []}))
+            self.compacted.clear()
+            for key, rows in raw.get("compacted", {}).items():
+                self.compacted[key] = Blocks([Block(*row) for row in rows])
             self.applied_index = raw["index"]
             self.applied_end = raw["end"]
             self.applied_term = self.commit_hint = 0

@@ -13,6 +13,7 @@ from broker.metadata.groups import Groups
 from broker.metadata.locks import Locks, Members
 from broker.metadata.offsets import Offsets, OffsetsOverlay, OffsetsView
 from broker.metadata.ops import (
+    Compacted,
     ConfigPut,
     Feature,
     GroupDel,
@@ -124,7 +125,7 @@ class Tables:
                 self.accounts.apply(op, log_time)
             case Producers() | OwnRecords():
                 pass  # with the records of the entry
-            case Trim():
+            case Trim() | Compacted():
                 pass  # the queue index has the bounds (`GroupState.on_trimmed`)
 
 

@@ -1,4 +1,4 @@
-"""Topics of one replica group: a function of ops 1, 2 and 45.
+"""Topics of one replica group: a function of ops 1, 2, 45 and 50.
 
 Names are looked up as the bytes that records and requests carry, so the hot path decodes nothing. A topic id is never
 used twice: a deleted topic's name gets a new id, and with it new queues that start at 0.
@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, MutableMapping
 from typing import Any, TypeAlias
 
-from broker.metadata.ops import LogicalTopicPut, TopicPut
+from broker.metadata.ops import CompactedTopicPut, LogicalTopicPut, TopicPut
 
 __all__ = ["MULTI_TAG", "TopicInfo", "Topics"]
 
@@ -22,6 +22,7 @@ RECENT_MAX = 1_024
 
 TopicInfo: TypeAlias = TopicPut
 """What is known of a topic is what op 1 says."""
+_BY_FIELD_COUNT: Mapping[int, type[TopicPut]] = {1: CompactedTopicPut, 2: LogicalTopicPut}
 
 
 class Topics:
@@ -101,7 +102,7 @@ class Topics:
         self.logical.clear()
         self.highest = 0
         for fields in data["topics"]:
-            self.put((LogicalTopicPut if len(fields) == 2 else TopicPut).read(fields))
+            self.put(_BY_FIELD_COUNT.get(len(fields), TopicPut).read(fields))
         self.highest = data["highest"]
         self.changes += 1
         self._recent.clear()

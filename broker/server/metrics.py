@@ -58,6 +58,9 @@ class Counters:
     forwarded_in: int = 0
     replies: int = 0
     trimmed_messages: int = 0
+    expired_messages: int = 0
+    compactions: int = 0
+    compaction_bytes: int = 0
 
     by_topic: dict[str, dict[tuple[str, str], int]] = field(default_factory=dict)
     """Counter → (topic, consumer group) → its share."""
@@ -180,6 +183,9 @@ _TOLD: Final = {
     "same_ids": "Messages stored although one with their unique id was stored shortly before.",
     "forwarded_in": "Requests served for other replicas, whose clients had asked there.",
     "trimmed_messages": "Messages deleted by the limits of their topic, or purged.",
+    "expired_messages": "Times that a read passed over a message whose time to live was over.",
+    "compactions": "Passes over a queue of a compacted topic.",
+    "compaction_bytes": "Bytes of messages that these passes kept, and wrote anew.",
     "replies": "Replies to requests that were taken, whether they reached their client or not.",
 }
 

@@ -290,6 +290,7 @@ class MessageStore:
         # Before anything is dispatched: a deleted topic's queues go with it. Machines without topics have no such list.
         getattr(machine, "on_topic_removed", []).append(self.queues.drop_topic)
         getattr(machine, "on_trimmed", []).append(self.queues.trim)
+        self.queues.compacted = getattr(machine, "compacted", {})
         self.longest_read_ms = 0
         """The slowest read from disk for a consumer since the start."""
         self._snapshots: list[int] = []
@@ -395,6 +396,9 @@ class MessageStore:
         try:
             return await self.log.read_record(position)
         except LookupError as error:
+            with suppress(LookupError):
+                if kept := await self._pulls.kept_record(position):
+                    return kept
             raise StoreError(str(error)) from None
 
     async def query_key(self, tid: int, key: bytes, begin_ms: int, end_ms: int, limit: int) -> list[int]:
@@ -420,6 +424,9 @@ class MessageStore:
     async def store_time(self, key: int, offset: int, *, sure: bool = False) -> int:
         """Store time in ms of the message at a queue offset, 0 when it cannot be read. `sure`: raises `TierError`."""
         try:
+            if key in self.queues.compacted:  # within a gap: of the next message
+                found = await self._pulls.get_from_disk(key, offset, 1, 0, None)
+                return unpack_record(found.parts[0]).store_ms
             words = await self.queues.units(key, offset, 1)
             if not words:
                 return 0
@@ -626,7 +633,7 @@ class MessageStore:
                 await self.snapshot()
             removable = min(self._snapshots[-1] if len(self._snapshots) > 1 else 0, self.dispatched)
         removable = min([removable, *(pin - 1 for pin in self.pins)])
-        for oldest in self.waiting:
+        for oldest in (*self.waiting, self._oldest_compacted):
             position = await oldest()
             if position is not None:
                 spared = [info.base_index - 1 for info in infos if info.end_position > position]
@@ -654,6 +661,22 @@ class MessageStore:
             await self.forget_removed()
             log.info("segments removed", extra={"count": count, "first_index": self.log.first_index})
         return count
+
+    async def _oldest_compacted(self) -> int | None:
+        """From where on compacted topics need the log. The blocks that free the rest are durable when this returns."""
+        if not self.queues.compacted:
+            return None
+        try:
+            positions = [await self.queues.oldest_position(key) for key in list(self.queues.compacted)]
+        except LookupError:
+            return 0  # compacted or deleted meanwhile: the next look knows
+        except (IndexDamaged, TierDamaged) as error:
+            await self._mend_as_os_error(error)
+            return 0
+        if self.log.durable.index < self.dispatched:
+            await self.log.sync()
+        await self.write_marks()
+        return min((position for position in positions if position is not None), default=None)
 
     async def _newest_ms(self, last_index: int) -> int:
         """Store time of the newest message at or before an entry; remembered, since sealed segments do not change."""

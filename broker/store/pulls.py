@@ -3,6 +3,9 @@
 Slices come from memory or from the disk. Records are never decoded here; only a filter that looks at properties has
 them cut out of the record. A read that finds everything in memory waits for nothing, which lets a whole pass of pulls
 be answered in one go; so the cost of one read is bounded in units, in bytes read and in the work of the filter.
+
+The compacted part of a queue has no units: a read walks one block, and gives the next records that are left. Each
+names the position of its copy there, by which a consumer can send it back when the original is gone.
 """
 
 from __future__ import annotations
@@ -15,9 +18,11 @@ from typing import Final, Protocol
 
 from broker.store.commit_log import CommitLog
 from broker.store.errors import EntryDamaged
-from broker.store.queue_index import UNIT_WORDS, QueueIndex
+from broker.store.queue_index import UNIT_WORDS, Block, QueueIndex
 from trimq.errors import RecordError
-from trimq.message.record import properties_of
+from trimq.message import properties
+from trimq.message.record import iter_records, properties_of, with_position
+from trimq.message.tags import tags_code
 
 __all__ = ["Found", "NeedDisk", "PropertyTest", "Pulls"]
 
@@ -78,6 +83,8 @@ class Pulls:
         wanted: Container[int] | None,
         test: PropertyTest | None = None,
     ) -> Found | NeedDisk:
+        if key in self._queues.compacted and offset < self._queues.first_unit(key):
+            return _NEED_DISK
         if test is not None:
             return self._get_tested(key, offset, max_count, max_bytes, test)
         words = self._queues.hot(key, offset, max(max_count, SCAN_UNITS) if wanted is not None else max_count)
@@ -120,7 +127,12 @@ class Pulls:
         test: PropertyTest | None = None,
     ) -> Found:
         offset = max(offset, self._queues.first_offset(key))
+        blocks = self._queues.compacted.get(key)
+        block = blocks.find(offset) if blocks is not None else None
         try:
+            if block is not None:
+                data = await self._log.read_bytes(block.position, block.size)
+                return _from_block(block, data, offset, wanted, _Picked(test, max_count, max_bytes))
             if test is not None:
                 return await self._read_tested(key, offset, _Picked(test, max_count, max_bytes))
             count_max = max(max_count, SCAN_UNITS) if wanted is not None else max_count
@@ -128,11 +140,26 @@ class Pulls:
             next_offset, count, ranges = _choose(words, offset, max_count, max_bytes, wanted)
             parts = [await self._log.read_bytes(position, size) for position, size in ranges]
         except LookupError:
+            if blocks is not None:  # nothing expires here, so nothing may be passed over
+                if blocks.find(offset) != block:
+                    return await self.get_from_disk(key, offset, max_count, max_bytes, wanted, test)
+                raise OSError(errno.EAGAIN, f"this replica does not know yet where offset {offset} is kept") from None
             # Retention was faster. The caller looks at the bounds again.
             return Found(self._queues.first_offset(key), 0, [])
         except EntryDamaged as error:
             raise OSError(errno.EIO, str(error)) from error
         return Found(next_offset, count, parts)
+
+    async def kept_record(self, position: int) -> bytes | None:
+        """The record that starts at a position within a block, if one does. Raises like `CommitLog.read_bytes`."""
+        rows = (block for blocks in self._queues.compacted.values() for block in blocks.rows)
+        block = next((each for each in rows if 0 <= position - each.position < each.size), None)
+        if block is not None:
+            data = await self._log.read_bytes(block.position, block.size)
+            for head in iter_records(data):
+                if block.position + head.at == position:
+                    return with_position(data[head.at : head.at + head.size], position)
+        return None
 
     async def _read_tested(self, key: int, offset: int, picked: _Picked) -> Found:
         words = await self._queues.units(key, offset, SCAN_UNITS)
@@ -156,7 +183,7 @@ class _Picked:
 
     __slots__ = ("_bytes", "_left", "_max_bytes", "_max_count", "_parts", "_test", "looked")
 
-    def __init__(self, test: PropertyTest, max_count: int, max_bytes: int) -> None:
+    def __init__(self, test: PropertyTest | None, max_count: int, max_bytes: int) -> None:
         self._test = test
         self._max_count = max_count
         self._max_bytes = max_bytes
@@ -178,13 +205,30 @@ class _Picked:
             raw = properties_of(record)
         except RecordError as error:
             raise OSError(errno.EIO, str(error)) from error
-        self._left -= (len(raw) + 1) * self._test.cost
-        if self._test(raw):
-            self._parts.append(bytes(record))
-            self._bytes += len(record)
+        if self._test is not None:
+            self._left -= (len(raw) + 1) * self._test.cost
+            if not self._test(raw):
+                return
+        self._parts.append(bytes(record))
+        self._bytes += len(record)
 
     def found(self, offset: int) -> Found:
-        return Found(offset + self.looked, len(self._parts), self._parts)
+        return self.up_to(offset + self.looked)
+
+    def up_to(self, next_offset: int) -> Found:
+        return Found(next_offset, len(self._parts), self._parts)
+
+
+def _from_block(block: Block, data: bytes, offset: int, wanted: Container[int] | None, picked: _Picked) -> Found:
+    for head in iter_records(data):
+        if head.queue_offset < offset:
+            continue
+        if picked.is_full(head.size):
+            break
+        offset = head.queue_offset + 1
+        if wanted is None or tags_code(properties.get(head.properties, b"TAGS") or b"") in wanted:
+            picked.look(memoryview(with_position(data[head.at : head.at + head.size], block.position + head.at)))
+    return picked.up_to(offset)
 
 
 def _runs(words: array[int]) -> list[tuple[int, list[int]]]:

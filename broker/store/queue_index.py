@@ -15,6 +15,8 @@ each 4,096 units have a checksum.
 
 Merging writes the union of neighbours under the range that covers both; opening the folder takes the widest file and
 removes those inside it. So no manifest is needed and a crash at any point leaves a complete index.
+
+A queue of a compacted topic has units only for its newest messages. What is left of the older ones lies in `Blocks`.
 """
 
 from __future__ import annotations
@@ -23,10 +25,11 @@ import struct
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Container, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from itertools import accumulate
-from typing import Final
+from operator import attrgetter
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from broker.store.errors import StoreBroken, StoreError, StoreRefused
@@ -36,6 +39,8 @@ __all__ = [
     "INDEX_DIR",
     "UNIT_BYTES",
     "UNIT_WORDS",
+    "Block",
+    "Blocks",
     "IndexDamaged",
     "IndexFile",
     "IndexSegment",
@@ -259,6 +264,40 @@ def _split(directory: bytes, count: int) -> tuple[array[int], ...]:
     return tuple(columns)
 
 
+class Block(NamedTuple):
+    """Records of one queue that a compaction has kept, back to back within one entry of the log."""
+
+    end: int
+    """It stands for the offsets from the end of the block before it up to here."""
+    position: int
+    size: int
+
+
+@dataclass(slots=True)
+class Blocks:
+    """The compacted part of a queue, from offset 0 on."""
+
+    rows: list[Block] = field(default_factory=list)
+
+    @property
+    def end(self) -> int:
+        return self.rows[-1].end if self.rows else 0
+
+    @property
+    def size(self) -> int:
+        return sum(block.size for block in self.rows)
+
+    def row_of(self, offset: int) -> int:
+        return bisect_right(self.rows, offset, key=attrgetter("end"))
+
+    def find(self, offset: int) -> Block | None:
+        return self.rows[self.row_of(offset)] if offset < self.end else None
+
+    def put(self, first: int, block: Block) -> None:
+        """A block takes over from `first` on. One that it covers in part stays, for its later offsets."""
+        self.rows[self.row_of(first) : self.row_of(block.end)] = [block]
+
+
 class _Queue:
     """One queue: the units in memory and its bounds."""
 
@@ -302,6 +341,8 @@ class QueueIndex:
         self._segments: list[IndexSegment] = []
         self._sealed_to = 0
         """Log index up to which units are in sealed files."""
+        self.compacted: Mapping[int, Blocks] = {}
+        """The queues of compacted topics; the state machine keeps it."""
         self._holder = 0
         """The queue that last had a message below a position that was asked for."""
         self.moved: Container[str] = ()
@@ -325,7 +366,12 @@ class QueueIndex:
             yield IndexFile(each.path, each.last, head + each.unit_count * UNIT_BYTES, (head, 0))
 
     def first_offset(self, key: int) -> int:
-        """The oldest offset that can be read; 0 for an unknown queue."""
+        """The oldest offset that can be read from; 0 for an unknown queue, and for a compacted one."""
+        queue = self._queues.get(key)
+        return queue.low if queue is not None and key not in self.compacted else 0
+
+    def first_unit(self, key: int) -> int:
+        """The oldest offset that has a unit."""
         queue = self._queues.get(key)
         return queue.low if queue is not None else 0
 
@@ -364,7 +410,7 @@ class QueueIndex:
         return words
 
     async def _sealed_units(self, key: int, offset: int, count: int) -> array[int]:
-        while offset >= self.first_offset(key):
+        while offset >= self.first_unit(key):
             segment, row = self._find_sealed(key, offset)
             try:
                 return await segment.read(row, offset, count)
@@ -383,6 +429,9 @@ class QueueIndex:
     async def size(self, key: int, start: int, end: int) -> int:
         """The bytes of the records at offsets `[start, end)`. Whole blocks are read once. Raises like `units`."""
         queue, total = self._queues.get(key), 0
+        if (blocks := self.compacted.get(key)) is not None and start < min(end, blocks.end):
+            total = sum(block.size for block in blocks.rows[blocks.row_of(start) : blocks.row_of(end - 1) + 1])
+            start = blocks.end
         while queue is not None and start < end:
             count = min(end - start, _ROW_UNITS - start % _ROW_UNITS)
             found = queue.sums.get(start) if queue.sums and count == _ROW_UNITS else None
@@ -410,13 +459,19 @@ class QueueIndex:
         """Whether some queue keeps a message that lies below a log position; yes where that cannot be read."""
         for key in (self._holder, *self._queues):
             try:
-                words = await self.units(key, self.first_offset(key), 1)
+                words = await self.units(key, self.first_unit(key), 1)
             except (LookupError, IndexDamaged, OSError):
                 return True
             if words and words[0] < position:
                 self._holder = key
                 return True
         return False
+
+    async def oldest_position(self, key: int) -> int | None:
+        """From where on a compacted queue needs the log; None: it is empty. Raises like `units`."""
+        positions = [block.position for block in self.compacted[key].rows]
+        positions += (await self.units(key, self.first_unit(key), 1))[:1]
+        return min(positions, default=None)
 
     def position_of(self, key: int, offset: int) -> int:
         """Log position of an offset if its unit is in memory, else 0 (it is old)."""

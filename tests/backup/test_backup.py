@@ -14,7 +14,9 @@ import trio
 from click.testing import CliRunner, Result
 
 import trimq
+from broker.features import compaction
 from tests.broker.support import User
+from trimq import blocking
 from trimq.backup import archive, save
 from trimq.backup.archive import Chunk, read_chunks, resume, write_chunk
 from trimq.backup.restore import pair, restore
@@ -238,3 +240,43 @@ def test_a_folder_with_other_files_is_left_alone(old: str, tmp_path: Path) -> No
     assert "holds other files" in run("backup", tmp_path, "-n", old, status=1).output
     assert "there is no backup" in run("restore", tmp_path, "-n", old, status=1).output
     assert archive.load(tmp_path) is None
+
+
+def test_a_table_comes_back_whole_though_its_cut_was_compacted_away(
+    old: str, new: str, fresh: Names, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = fresh("t")
+    monkeypatch.setattr(compaction, "NEW_BYTES_MIN", 1)
+
+    async def change_behind_the_cut() -> None:
+        async with trimq.connect(old) as mq, mq.pull() as reader:
+            await mq.admin.create_topic(topic, queues=1, compacted=True)
+            async with mq.table(topic) as table:
+                for key in "abc":
+                    await table.put(key, "old")
+                with pytest.raises(ZeroDivisionError):
+                    await save.save(mq, tmp_path / "b", [topic], lambda _: 1 // 0)
+                await table.delete("b")
+                queue = (await table.put("a", "new" * 1000)).queue
+            while (await reader.read(queue, 0)).messages[0].offset == 0:  # noqa: ASYNC110 - another thread
+                await trio.sleep(0.1)
+
+    trio.run(change_behind_the_cut)
+    saved = json.loads(run("backup", tmp_path / "b", "-n", old, "-t", topic, "--json").stdout)
+    assert (saved["messages"], saved["expired"]) == (3, 0)
+    run("restore", tmp_path / "b", "-n", new)
+    with blocking.connect(new) as mq, mq.table(topic) as table:
+        assert table == {"a": b"new" * 1000, "c": b"old"}
+    assert "key is missing" in run("send", topic, "x", "-n", new, status=1).output
+
+
+def test_messages_past_their_time_to_live_are_no_loss(old: str, new: str, fresh: Names, tmp_path: Path) -> None:
+    topic = fresh("t")
+    run("send", topic, "over", "-n", old, "-p", "TIMER_EXPIRE_MS=1000000000000")
+    run("send", topic, "alive", "-n", old, "--ttl", "2h")
+    saved = json.loads(run("backup", tmp_path / "b", "-n", old, "-t", topic, "--json").stdout)
+    assert (saved["messages"], saved["expired"]) == (1, 0)
+    run("restore", tmp_path / "b", "-n", new)
+    with blocking.connect(new) as mq, mq.pull() as reader:
+        (message,) = reader.iterate(topic)
+        assert round((int(message.properties["TIMER_EXPIRE_MS"]) - message.stored_ms) / 3_600_000) == 2

@@ -109,7 +109,7 @@ async def test_write_queues_that_nobody_can_read_are_refused(autojump_clock: Moc
 @pytest.mark.parametrize(
     ("attributes", "named"),
     [
-        ("+cleanup.policy=COMPACTION", "cleanup.policy=COMPACTION"),
+        ("+cleanup.policy=compact", "cleanup.policy=compact"),
         ("+queue.type=BatchCQ", "queue.type=BatchCQ"),
         ("+reserve.time=soon", "reserve.time = 'soon'"),
         ("+message.type=ODD", "message.type=ODD"),

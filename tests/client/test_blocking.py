@@ -111,3 +111,18 @@ def test_operators_calls_are_those_of_the_asynchronous_client() -> None:
     assert calls(blocking.Admin) == calls(trimq.Admin)
     with blocking.connect("127.0.0.1:1", default_timeout=0.1) as mq, pytest.raises(trimq.errors.TrimqError):
         mq.admin.find("orders", "42")
+
+
+def test_a_table_is_a_mapping_that_follows_its_topic(namesrv: str, fresh: Names) -> None:
+    topic = fresh("t")
+    with blocking.connect(namesrv) as mq:
+        mq.admin.create_topic(topic, queues=2, compacted=True)
+        mq.send(topic, "3", keys=["tea"])
+        with mq.table(topic) as one, mq.table(topic) as other:
+            changes = other.changes()
+            one.put("Käse 茶", "7")
+            assert next(changes) == ("Käse 茶", b"7")
+            assert one["tea"] == b"3"
+            one.delete("tea")
+            other.sync()
+    assert one == other == {"Käse 茶": b"7"}

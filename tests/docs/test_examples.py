@@ -25,7 +25,14 @@ import trio
 import trimq
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = ["README.md", "README.zh.md", "docs/getting-started.md", "docs/client.md", "docs/frameworks.md"]
+PAGES = [
+    "README.md",
+    "README.zh.md",
+    "docs/getting-started.md",
+    "docs/client.md",
+    "docs/lifetimes.md",
+    "docs/frameworks.md",
+]
 DEFAULT_ADDRESS = "127.0.0.1:9876"
 WITHIN_S = 15
 

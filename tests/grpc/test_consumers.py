@@ -177,3 +177,15 @@ async def test_a_connection_carries_so_many_clients(autojump_clock, monkeypatch)
         assert [await beat(name) for name in "abc"] == [Code.OK] * 3
         await shared.subscribe()
         assert [await beat(name) for name in ("d", "first")] == [Code.TOO_MANY_REQUESTS, Code.OK]
+
+
+async def test_a_message_is_not_received_after_its_time_to_live(autojump_clock):
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "late@1") as late:
+        for seconds in (1, 60):
+            expires = replica.store.clock.wall_ms() + seconds * 1000
+            await user.send("t", b"%d" % seconds, props={"TIMER_EXPIRE_MS": str(expires)})
+        await trio.sleep(2)
+        await late.subscribe()
+        assert [each.body for each in (await late.receive())[1]] == [b"60"]
+        assert await late.receive() == (Code.MESSAGE_NOT_FOUND, [])
+        assert replica.parts.counters.expired_messages == 1

@@ -49,6 +49,8 @@ mappings = st.builds(
 )
 EVERY_OP = st.one_of(
     st.builds(ops.TopicPut, ids, names, queues, queues, queues, queues, queues, st.booleans(), texts),
+    st.builds(ops.CompactedTopicPut, ids, names, queues, queues),
+    st.builds(ops.Compacted, ids, queues, offsets, offsets, st.binary()),
     st.builds(ops.TopicDel, ids),
     st.builds(ops.GroupPut, ids, names, st.dictionaries(names, scalars, max_size=3)),
     st.builds(ops.GroupDel, ids, st.booleans()),
@@ -107,7 +109,7 @@ def test_assembling_is_encoding(count: int) -> None:
 
 
 def test_every_code_has_a_level() -> None:
-    assert sorted(ops.LEVEL_OF) == [*range(1, 13), *range(14, 19), 24, 25, *range(32, 41), 45]
+    assert sorted(ops.LEVEL_OF) == [*range(1, 13), *range(14, 19), 24, 25, *range(32, 41), 45, 50, 51]
 
 
 @pytest.mark.parametrize("payload", [[2, 5, []], [1, 5, [[13, 1]]], [1, 5, [[63]]], [1, 5, [["x"]]], [1, 5, [[True]]]])

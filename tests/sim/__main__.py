@@ -16,11 +16,13 @@ import argparse
 import ast
 import sys
 import zlib
+from collections.abc import Callable
 from dataclasses import replace
 
 from tests.sim.campaign import ENOUGH_SEEDS, FAULT_S, Campaign, run_campaign
+from tests.sim.features.compaction import Compaction
 from tests.sim.features.moves import Moves
-from tests.sim.plan import Plan, draw_plan, with_moves
+from tests.sim.plan import Plan, draw_plan, with_compaction, with_moves
 from tests.sim.planted import print_table
 from tests.sim.run import Result, simulate
 from tests.sim.shrink import changes_of, rule_of, shrink
@@ -43,7 +45,10 @@ def main() -> int:
     parser.add_argument("--planted", action="store_true", help="look for every planted bug")
     parser.add_argument("--only", default="", help="with --planted: only bugs with this in their name")
     parser.add_argument("--change", action="append", default=[], metavar="FIELD=VALUE", help="change the drawn plan")
-    parser.add_argument("--moves", action="store_true", help="logical queues move and groups are drained")
+    parser.add_argument(
+        "--moves", action="store_true", help="logical queues move, groups are drained, a topic is compacted"
+    )
+    parser.add_argument("--compaction", action="store_true", help="a compacted topic outlives the retention of the log")
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--verbose", action="store_true", help="print the trace")
     asked = parser.parse_args()
@@ -53,9 +58,10 @@ def main() -> int:
         return print_table(asked.jobs, asked.only)
     if asked.ci is not None:
         return _ci(asked.ci, asked.jobs)
-    if asked.moves or asked.change or asked.verbose:
+    load = with_moves if asked.moves else with_compaction if asked.compaction else None
+    if load or asked.change or asked.verbose:
         return _single(
-            asked.first_seed, asked.seeds, asked.fault_seconds, asked.change, verbose=asked.verbose, moves=asked.moves
+            asked.first_seed, asked.seeds, asked.fault_seconds, asked.change, verbose=asked.verbose, load=load
         )
     campaign = run_campaign(
         first_seed=asked.first_seed,
@@ -83,17 +89,26 @@ def _ci(name: str, jobs: int) -> int:
     return status
 
 
-def _single(first_seed: int, seeds: int, fault_s: float, changes: list[str], *, verbose: bool, moves: bool) -> int:
+def _single(
+    first_seed: int,
+    seeds: int,
+    fault_s: float,
+    changes: list[str],
+    *,
+    verbose: bool,
+    load: Callable[[Plan], Plan] | None,
+) -> int:
     """Runs with a trace or a changed plan: no campaign, no ledger, but the digest."""
     status = 0
     for seed in range(first_seed, first_seed + seeds):
         plan = draw_plan(seed, fault_s)
-        plan = _changed(with_moves(plan) if moves else plan, changes)
+        plan = _changed(load(plan) if load else plan, changes)
         result = simulate(plan, keep=sys.stdout.write if verbose else None)
         print(f"plan: {plan}")
         _tell(result)
-        if moves:
-            print(*(f"  {state}: {result.reached[state]}" for state in Moves.states), flush=True)
+        if load:
+            states = (*Compaction.states, *(Moves.states if load is with_moves else Compaction.rare))
+            print(*(f"  {state}: {result.reached[state]}" for state in states), flush=True)
         status = status or (1 if result.violations else 0)
     return status
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field, replace
 
-__all__ = ["FAULTS", "FEATURES", "Plan", "draw_plan", "with_moves"]
+__all__ = ["FAULTS", "FEATURES", "Plan", "draw_plan", "with_compaction", "with_moves"]
 
 FAULTS = (
     # machines
@@ -153,10 +153,18 @@ def draw_plan(seed: int, fault_s: float = 12.0, faults: tuple[str, ...] = ()) ->
 
 
 def with_moves(plan: Plan) -> Plan:
-    """The same faults for logical queues that move, with little other load."""
+    """The same faults for logical queues that move and a compacted topic, with little other load."""
     without = ("poppers", "tailers", "watchers", "consumers", "owed")
     plan = replace(plan, pause_s=1.5, bursts=(1,), beat_ms=250, election_ms=1000)
-    return replace(plan, features=("moves",), groups=max(2, plan.groups), retention_s=0, producers=1, without=without)
+    return replace(
+        plan, features=("moves", "compaction"), groups=max(2, plan.groups), retention_s=0, producers=1, without=without
+    )
+
+
+def with_compaction(plan: Plan) -> Plan:
+    """The same faults for a compacted topic in a log that is kept for seconds, which moves cannot be judged in."""
+    plan = replace(with_moves(plan), features=("compaction",), groups=1, retention_s=2, segment_bytes=64 << 10)
+    return replace(plan, body_bytes=6_000, pause_s=0.3, bursts=(1, 4))
 
 
 def _returns(seed: int) -> tuple[str, ...]:

@@ -28,7 +28,7 @@ def test_the_plan_draws_every_feature_there_is() -> None:
 
 
 def test_every_feature_has_a_planted_bug() -> None:
-    assert {bug.feature for bug in FEATURE_BUGS} == set(DRAWN)
+    assert {bug.feature for bug in FEATURE_BUGS} == {*DRAWN, "compaction"}
 
 
 def test_features_do_not_want_different_brokers() -> None:
@@ -69,10 +69,13 @@ def test_logical_queues_move_through_kills() -> None:
     result = simulate(with_moves(plan_with("ordered", seed=11, fault_s=8.0)))
     assert result.violations == []
     assert result.reached["queue moved"] > 0
+    assert result.reached["feature: compaction"] == 1
 
 
 AT_ONCE = [
-    bug for bug in FEATURE_BUGS if bug.name.startswith(("ordered: a", "delays: a neigh", "broadcast", "filters: c"))
+    bug
+    for bug in FEATURE_BUGS
+    if bug.name.startswith(("ordered: a", "delays: a neigh", "broadcast", "filters: c", "compaction: k"))
 ]
 
 

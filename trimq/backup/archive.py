@@ -62,7 +62,9 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     delayed: dict[str, int] = {}
     """Broker → messages that waited for their time and are in it."""
     expired: dict[str, int] = {}
-    """Queue → messages that retention took before they were read."""
+    """Queue → offsets that had no message any more when they were read."""
+    outdated: int = 0
+    """Of these, how many are no loss: compacted away, or past their time to live. Retention took the others."""
 
     @property
     def messages(self) -> int:

@@ -253,7 +253,9 @@ class Mirror:
                 continue
             records = await anyio.to_thread.run_sync(unpack_records, got.body)
             copied = await _copied(copy, records, arrived)
-            self._tracks.expired += got.next_offset - track.source - len(records)
+            # Gaps within the queue are no loss: compacted away, or past their time to live.
+            missing = got.next_offset - track.source - len(records)
+            self._tracks.expired += min(missing, max(0, got.first_offset - track.source))
             track.note(copied, got.next_offset)
             self._copied += len(records)
             self._last_news = anyio.current_time()

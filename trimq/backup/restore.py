@@ -310,6 +310,8 @@ async def _compare(reader: trimq.PullConsumer, target: trimq.Queue, offset: int,
     """A message that is there has to be the one of the backup: then an interrupted run brought them."""
     got = await reader.read_stored(target, offset, max=1, wait=0)
     there = unpack_records(got.body)
+    if got.first_offset <= offset < (there[0].queue_offset if there else got.next_offset):
+        return  # compacted away, or past its time to live
     if not there or unique_id(there[0]) != unique_id(record) or contents(there[0])[0] != contents(record)[0]:
         raise _foreign(target)
 

@@ -3,6 +3,8 @@
 The cut: where every consumer group stands is read first, then what waits for its time, then how far every queue goes.
 So each offset lies within what is saved, and a group that goes on after a restore misses nothing; what it consumed in
 between it gets again. A message that came due in between is saved twice rather than not at all.
+
+A compacted topic is saved beyond the cut, since the value that a key had then may be gone for a later one.
 """
 
 from __future__ import annotations
@@ -35,6 +37,7 @@ from trimq.backup.waiting import Waiting
 from trimq.client.timing import side_by_side
 from trimq.errors import BadInput, BadRequest, NoRoute
 from trimq.message.record import iter_records
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION
 
 __all__ = ["Saved", "check", "save"]
 
@@ -86,10 +89,16 @@ async def save(
     moved = begin(manifest)
     async with mq.pull() as reader:
         wanted = [span for span in manifest.queues if span.count]
-        lost = await side_by_side(partial(_save_queue, reader, folder, moved), wanted, most=QUEUES_AT_ONCE)
-    expired = {str(span.place): count for span, count in zip(wanted, lost, strict=True) if count}
+        done = await side_by_side(partial(_save_queue, reader, folder, moved, manifest), wanted, most=QUEUES_AT_ONCE)
+    saved = {span.place: span for span, _, _ in done}
     finished = datetime.now(UTC).isoformat(timespec="seconds")
-    manifest = msgspec.structs.replace(manifest, finished=finished, expired=expired)
+    manifest = msgspec.structs.replace(
+        manifest,
+        finished=finished,
+        queues=[saved.get(span.place, span) for span in manifest.queues],
+        expired={str(span.place): missing for span, missing, _ in done if missing},
+        outdated=sum(outdated for _, _, outdated in done),
+    )
     store(folder, manifest)
     return manifest, again
 
@@ -142,8 +151,14 @@ async def _save_delayed(records: AsyncIterator[bytes], folder: Path, broker: str
     return count
 
 
-async def _save_queue(reader: trimq.PullConsumer, folder: Path, moved: Moved, span: Span) -> int:
-    """Returns how many messages had expired before they were read."""
+async def _save_queue(
+    reader: trimq.PullConsumer, folder: Path, moved: Moved, manifest: Manifest, span: Span
+) -> tuple[Span, int, int]:
+    """Returns the offsets that were saved, how many of them had no message, and how many of those by right."""
+    config = manifest.brokers[span.broker].topics.get(span.topic)
+    compacted = config is not None and config.attributes.get(CLEANUP_POLICY) == COMPACTION
+    if compacted:
+        span = msgspec.structs.replace(span, end=max(span.end, (await reader.bounds(span.place))[1]))
     path = queue_file(folder, span)
     at, there = await anyio.to_thread.run_sync(resume, path, span.first)
     moved(there)
@@ -156,11 +171,15 @@ async def _save_queue(reader: trimq.PullConsumer, folder: Path, moved: Moved, sp
                     f"{span.place} gives nothing at {at}, though it goes on to {span.end}",
                     advice="trimq doctor looks for the reason; the same command goes on from here",
                 )
+            if compacted and sum(1 for _ in iter_records(got.body)) < got.next_offset - at:
+                span = msgspec.structs.replace(span, end=max(span.end, got.end_offset))
             count = await anyio.to_thread.run_sync(_keep, file, got.body, at, min(got.next_offset, span.end), span.end)
             moved(count)
             there += count
             at = got.next_offset
-    return span.count - there
+    missing = span.count - there
+    removed = max(0, (await reader.bounds(span.place))[0] - span.first) if missing and not compacted else 0
+    return span, missing, max(0, missing - removed)
 
 
 def _keep(file: BinaryIO, records: bytes, first: int, following: int, end: int) -> int:
@@ -206,7 +225,7 @@ def check(folder: Path, moved: Moved, topics: Sequence[str] = ()) -> Saved:
         groups=len({group for broker in manifest.brokers.values() for group in broker.groups}),
         messages=manifest.messages,
         bytes=size,
-        expired=sum(manifest.expired.values()),
+        expired=sum(manifest.expired.values()) - manifest.outdated,
         waiting=manifest.waiting,
         delayed=sum(manifest.delayed.values()),
         undecided=manifest.undecided,

@@ -15,6 +15,7 @@ import sys
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from datetime import timedelta
 from functools import partial
 from typing import Any
 
@@ -34,6 +35,7 @@ from trimq.cli.output import (
 )
 from trimq.errors import SendUnknown, TrimqError
 from trimq.typed_text import LineReader
+from trimq.typed_values import Unclear, milliseconds
 
 __all__ = ["Tally", "command", "input_lines", "repeated", "send_all", "show_receipts"]
 
@@ -55,6 +57,7 @@ READ_BYTES = 1 << 16
 @click.option("--order-key", help="Messages with the same order key keep their order.")
 @click.option("--priority", type=click.IntRange(0), help="Higher ones are popped first, in a topic of that type.")
 @click.option("-p", "--property", "properties", multiple=True, metavar="NAME=VALUE", help="Own property. Repeatable.")
+@click.option("--ttl", metavar="TIME", help="Time to live, as in 30s or 2h: after it a message is not delivered.")
 @click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Send everything so many times.")
 @click.option("--timeout", type=click.FloatRange(0.01), default=10.0, show_default=True, help="Seconds, per message.")
 @click.option(
@@ -70,6 +73,7 @@ def command(
     order_key: str | None,
     priority: int | None,
     properties: tuple[str, ...],
+    ttl: str | None,
     count: int,
     timeout: float,
     encoding: str | None,
@@ -91,6 +95,11 @@ def command(
     if not bodies and count > 1:
         fail("--count needs a BODY: standard input can be read only once", 2)
     fields: dict[str, Any] = {"tag": tag, "keys": keys, "order_key": order_key, "priority": priority, "properties": own}
+    if ttl is not None:
+        try:
+            fields["ttl"] = timedelta(milliseconds=milliseconds(ttl))
+        except (Unclear, OverflowError):
+            fail(f"--ttl {ttl}: give a time with its unit, such as 30s, 10m, 2h or 1d", 2)
     run_async(partial(_send, topic, bodies, namesrv, fields, count, timeout, encoding or "", as_json))
 
 

@@ -43,6 +43,7 @@ from trimq.wire.body.base import Body, decode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.running import ConsumeDirectlyResult, ConsumerRunningInfo, read_consumer_table, read_reset_body
 from trimq.wire.body.stats import ConsumerConnection, ConsumeStats
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import (
@@ -382,11 +383,18 @@ class Admin:
         self._finding = Finding(instance)
 
     async def create_topic(
-        self, name: str, *, queues: int = 8, groups: Sequence[str] | None = None, priority: bool = False
+        self,
+        name: str,
+        *,
+        queues: int = 8,
+        groups: Sequence[str] | None = None,
+        priority: bool = False,
+        compacted: bool = False,
     ) -> Topic:
         """Create a topic with `queues` queues on each replica group, or change it to that; `groups`: only on these.
 
         `priority`: its queues hold the priorities 0 to `queues` - 1, and pop consumers get the highest first.
+        `compacted`: it keeps the newest message of each key for good (`Client.table`), and its queues never change.
 
         Returns once every group has it; the name server shows it within a moment. Raises the error of the first group
         that refused; calling again is harmless.
@@ -401,12 +409,13 @@ class Admin:
             raise NoRoute(
                 f"no such replica group: {', '.join(unknown) or 'none is registered'}", advice="see cluster()"
             )
+        attributes = {"+message.type=PRIORITY": priority, f"+{CLEANUP_POLICY}={COMPACTION}": compacted}
         header = CreateTopicHeader(
             topic=name,
             read_queue_nums=queues,
             write_queue_nums=queues,
             perm=PERM_READ | PERM_WRITE,
-            attributes="+message.type=PRIORITY" if priority else "",
+            attributes=",".join(attribute for attribute, wanted in attributes.items() if wanted),
         )
         for group in chosen:
             command = Command(code=RequestCode.UPDATE_AND_CREATE_TOPIC, ext=header.to_ext())

@@ -28,6 +28,7 @@ from trimq.client.pull_consumer import PullConsumer, open_pull_consumer
 from trimq.client.push_consumer import PushConsumer, open_push_consumer
 from trimq.client.request_reply import Replies, Reply
 from trimq.client.routes import split_addresses
+from trimq.client.table import Table, open_table
 from trimq.client.timing import interrupt_in
 from trimq.client.tracing import TRACE_GROUP, Tracer, run_tracer
 from trimq.env import Clock, Network
@@ -96,6 +97,10 @@ class Client:
     def pull(self, options: PullOptions) -> AbstractAsyncContextManager[PullConsumer]:
         """Read queues by hand."""
         return open_pull_consumer(self.instance, options)
+
+    def table(self, topic: str) -> AbstractAsyncContextManager[Table]:
+        """The newest value of each key of a compacted topic: read to its end on entry, then kept up to date."""
+        return open_table(self.instance, self._sender, topic)
 
 
 @asynccontextmanager

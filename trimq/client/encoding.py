@@ -21,8 +21,8 @@ from trimq.errors import BadRequest, RecordError
 from trimq.logs import library_log
 from trimq.message.batch import ELEMENT_OVERHEAD, BatchElement, encode_batch
 from trimq.message.compression import compress, decompress
-from trimq.message.ids import offset_message_id
-from trimq.message.properties import MAX_BYTES, PRIORITY, RESERVED, format, parse, priority_of
+from trimq.message.ids import offset_message_id, source_time_ms
+from trimq.message.properties import EXPIRES, MAX_BYTES, PRIORITY, RESERVED, format, parse, priority_of
 from trimq.message.record import Record, unpack_records
 from trimq.message.sysflag import COMPRESSED, TRANSACTION_PREPARED
 from trimq.wire.body.atomic import AtomicMessage, encode_atomic
@@ -34,6 +34,7 @@ __all__ = [
     "batch_body",
     "decode_records",
     "delay_level",
+    "expiry",
     "is_postponed",
     "is_timed",
     "prepare",
@@ -108,6 +109,7 @@ def _check_types(message: Message) -> None:
     keys = message.keys if isinstance(message.keys, list | tuple) else [message.keys]
     fields: list[tuple[str, object, type, str]] = [
         ("delay", message.delay, timedelta, "timedelta(seconds=...)"),
+        ("ttl", message.ttl, timedelta, "timedelta(seconds=...)"),
         ("at", message.at, datetime, "datetime.fromtimestamp(...)"),
         ("tag", message.tag, str, "str(...)"),
         ("order_key", message.order_key, str, "str(...)"),
@@ -163,6 +165,8 @@ def _properties(message: Message) -> str:
         _plain("property", name)
         _plain("property", value)
         text += f"\x02{name}\x01{value}"
+    if message.ttl is not None:
+        text += f"\x02{EXPIRES}\x01{expiry(message, message.ttl)}"
     for name, value in carried().items():
         if name not in message.properties:
             text += f"\x02{name}\x01{value}"
@@ -229,6 +233,18 @@ def _timing(message: Message) -> str:
     assert message.delay is not None
     ms = round(message.delay.total_seconds() * 1000)
     return f"\x02TIMER_DELAY_MS\x01{ms}" if ms > 0 else ""
+
+
+def expiry(message: Message, ttl: timedelta) -> int:
+    """When a message that is sent now expires, in milliseconds since 1970. Raises `BadRequest`."""
+    now = source_time_ms()
+    found = now + round(ttl.total_seconds() * 1000)
+    if found <= now or ttl <= (message.delay or timedelta()) or (message.at and found <= to_ms(message.at)):
+        raise BadRequest(
+            f"with a ttl of {ttl.total_seconds():g} s the message would expire before it is due",
+            advice="give it more: the time counts from the send",
+        )
+    return found
 
 
 def delay_level(delay: timedelta) -> int:

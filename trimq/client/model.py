@@ -181,6 +181,8 @@ class Message:
     """Deliver it after the time of one of the broker's delay levels (`messageDelayLevel`), from 1. All versions."""
     priority: int | None = None
     """From 0 on; pop consumers get higher ones first. For a topic that was created with `priority=True`."""
+    ttl: timedelta | None = None
+    """Time to live: so long after it was sent, brokers of ours stop delivering it. A delay is part of that time."""
     properties: Mapping[str, str] = field(default_factory=dict)
     """The application's own properties. Names of RocketMQ's own (`TAGS`, `KEYS`, ...) are refused."""
     id: str = field(default_factory=new_message_id)

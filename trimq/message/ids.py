@@ -33,6 +33,7 @@ __all__ = [
     "offset_message_id",
     "parse_offset_message_id",
     "set_default_source",
+    "source_time_ms",
     "unique_id_time_ms",
 ]
 
@@ -126,6 +127,11 @@ def new_message_id() -> str:
             raise BadRequest("no id source: import trimq, or set trimq.message.ids.ID_SOURCE")
         source = _default[0]
     return source.new_id()
+
+
+def source_time_ms() -> int:
+    """The wall clock of the source in force: in a simulation, the simulated one."""
+    return (ID_SOURCE.get(None) or _default[0])._clock.wall_ms()
 
 
 def offset_message_id(host: bytes, position: int) -> str:

@@ -19,6 +19,7 @@ __all__ = [
     "CORRELATION_ID",
     "DELAY",
     "DELAYS",
+    "EXPIRES",
     "INSTANCE_ID",
     "KEYS",
     "MARKS",
@@ -80,6 +81,9 @@ SHARDING_KEY: Final = "__SHARDINGKEY"
 CORRELATION_ID: Final = "CORRELATION_ID"
 REPLY_TO_CLIENT: Final = "REPLY_TO_CLIENT"
 TTL: Final = "TTL"
+EXPIRES: Final = "TIMER_EXPIRE_MS"
+"""Ours: from when on a message is not delivered, in milliseconds since 1970. Not reserved, so that every client can set
+it. Brokers look for `TIMER_` in each send anyway, so with this name other messages pay nothing."""
 MSG_TYPE: Final = "MSG_TYPE"
 PUSH_REPLY_TIME: Final = "PUSH_REPLY_TIME"
 PRIORITY: Final = "_SYS_MSG_PRIORITY_"

@@ -49,6 +49,7 @@ __all__ = [
     "renumbered",
     "unpack_record",
     "unpack_records",
+    "with_position",
     "with_store_host",
 ]
 
@@ -61,6 +62,7 @@ MIN_RECORD_BYTES: Final = 91
 """IPv4 hosts, empty body, topic and properties."""
 _FIXED_BYTES: Final = 88
 """Up to and including the body length, with IPv4 hosts."""
+_POSITION_AT: Final = 28
 _STORE_HOST_AT: Final = 64
 """With an IPv4 birth host."""
 _CRC_MASK: Final = 0x7FFFFFFF
@@ -293,6 +295,11 @@ def properties_of(buf: Buffer, at: int = 0) -> bytes:
         raise RecordError(f"record of {size} bytes at {at}, but only {len(buf) - at} are there")
     _, props_at = _tail(buf, at, size, magic, topic_word_at)
     return bytes(buf[props_at : at + size])
+
+
+def with_position(raw: bytes, position: int) -> bytes:
+    """A stored record that names another position in the log."""
+    return raw[:_POSITION_AT] + position.to_bytes(8, "big") + raw[_POSITION_AT + 8 :]
 
 
 def with_store_host(raw: bytes, host: bytes) -> bytes:

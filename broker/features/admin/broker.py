@@ -379,7 +379,7 @@ class Inspection(Feature):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"{header.topic} has no queue {header.queue_id}")
         key = key_of(info.tid, header.queue_id)
         low, end = self._store.queues.first_offset(key), self._store.queues.next_offset(key)
-        at = max(low, header.index)
+        at = max(self._store.queues.first_unit(key), header.index)
         words = None
         if at < end:
             try:

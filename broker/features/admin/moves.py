@@ -222,6 +222,8 @@ class Moves(Feature):
             if isinstance(info, LogicalTopicPut):
                 if count := len(info.mapping.at_home) + len(info.mapping.leaving):
                     left.append(f"{info.name}: {count} logical queues have not moved")
+            elif key_of(info.tid, 0) in self._state.compacted:
+                left.append(f"{info.name}: it is compacted, and its keys live here: copy it, then delete it")
             elif names.holds_work(info.name, self._config.cluster_name, self._name):
                 unread, by = self._topics.unread(info, range(max(info.read_queues, info.write_queues)))
                 if unread:

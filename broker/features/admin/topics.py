@@ -30,7 +30,14 @@ from trimq.wire.body.base import UNSET, decode_body, encode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import TopicList
 from trimq.wire.body.stats import TopicOffset, TopicStatsTable
-from trimq.wire.body.topic_config import KEEP_BYTES, KEEP_TIME, CreateTopicList, TopicConfigTable
+from trimq.wire.body.topic_config import (
+    CLEANUP_POLICY,
+    COMPACTION,
+    KEEP_BYTES,
+    KEEP_TIME,
+    CreateTopicList,
+    TopicConfigTable,
+)
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.admin import CreateTopicHeader, TopicStatsHeader
 
@@ -48,7 +55,7 @@ PERM_INHERIT = 1
 _FILTERS = ("SINGLE_TAG", "MULTI_TAG")
 ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     "message.type": ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "MIXED"),
-    "cleanup.policy": ("DELETE",),
+    CLEANUP_POLICY: ("DELETE", COMPACTION),
     "queue.type": ("SimpleCQ",),
     KEEP_TIME: (),
     KEEP_BYTES: (),
@@ -113,6 +120,7 @@ class TopicAdmin(Feature):
             known = self._intake.view.topic(header.topic.encode())
             self._check_hides_nothing(header, known)
             await self._check_limits(request, header)
+            self._ops(header, known, "")  # may refuse
             headers.append(header)
         for header in headers:
             await self._intake.apply(
@@ -127,6 +135,9 @@ class TopicAdmin(Feature):
             limits = Limits.of(_attributes(None, header.attributes))
         except ConfigError as error:
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
+        if _attributes(None, header.attributes).get(CLEANUP_POLICY) == COMPACTION:
+            self._ops(header, self._intake.view.topic(header.topic.encode()), "")  # a refusal raises no feature level
+            await self._retention.allow_compaction(header.topic)
         if any(limits):
             if not self._access.on:
                 require_local(request, header.attributes[:100], self._config.admin_allow)
@@ -302,7 +313,7 @@ def _check_new(header: CreateTopicHeader, least: int = 1) -> None:
 
 def _attributes(known: TopicInfo | None, changes: str) -> dict[str, str]:
     """Apply `+name=value,-name` to what the topic has. Raises `Refused` for what would have no effect."""
-    attributes = dict(known.attributes) if known is not None else {}
+    attributes = topic_config(known).attributes if known is not None else {}
     for change in filter(None, (part.strip() for part in changes.split(","))):
         name, equals, value = change[1:].partition("=")
         if change[0] == "+" and equals and name:

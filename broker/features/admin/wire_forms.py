@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from broker.metadata.groups import KEYS, PRIORITY_FACTOR, GroupInfo, settings_of
-from broker.metadata.ops import LogicalTopicPut, Scalar
+from broker.metadata.ops import CompactedTopicPut, LogicalTopicPut, Scalar
 from broker.metadata.queue_mapping import UNDECIDED, decided
 from broker.metadata.state import GroupState
 from broker.metadata.topics import TopicInfo
 from broker.replication.base import Replicator
 from trimq.wire.body.route import DataVersion, MappingDetail, MappingInfo, MappingItem
-from trimq.wire.body.topic_config import SubscriptionGroupConfig, TopicConfig
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, SubscriptionGroupConfig, TopicConfig
 
 __all__ = ["data_version", "group_config", "group_scalars", "mapping_detail", "mapping_infos", "topic_config"]
 
@@ -26,8 +26,11 @@ def data_version(state: GroupState, replicator: Replicator, since: int | None = 
 
 
 def topic_config(info: TopicInfo) -> TopicConfig:
+    attributes = dict(info.attributes)
+    if attributes.get(CLEANUP_POLICY) == COMPACTION and not isinstance(info, CompactedTopicPut):
+        attributes[CLEANUP_POLICY] = "DELETE"  # an early version stored it; tools and backups get what holds
     return TopicConfig(
-        attributes=dict(info.attributes),
+        attributes=attributes,
         order=info.order,
         perm=info.perm,
         readQueueNums=info.read_queues,

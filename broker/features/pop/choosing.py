@@ -358,6 +358,8 @@ class Part:
     offsets: list[int] = field(default_factory=list)
     batch: OrderedBatch | None = None
     """Ordered: what was out of the queue before."""
+    expired: bool = False
+    """Messages were passed over for their time to live."""
 
     @property
     def size(self) -> int:
@@ -514,7 +516,9 @@ class PopChoosing(Feature):
         skipped = self._skipped.get((part.gid, part.key, wanted.expression))
         if skipped is not None and skipped[0] == part.start:
             at = skipped[1]
-        found = self._store.get(part.key, at, count, size, wanted.codes, wanted.test)
+        alive, expired = self._deliverable(wanted, wait.topic, wait.group), self._counters.expired_messages
+        found = self._store.get(part.key, at, count, size, alive.codes, alive.test)
+        part.expired = self._counters.expired_messages > expired
         if isinstance(found, NeedDisk):
             return None
         self.fill(part, found)
@@ -534,7 +538,7 @@ class PopChoosing(Feature):
         The first pop of a group logs its start in every queue, empty ones too: so the next pop does not skip what is
         sent meanwhile. What a filter skips is logged now and then.
         """
-        if self._intake.view.offset(part.gid, part.key) is None:
+        if part.expired or self._intake.view.offset(part.gid, part.key) is None:
             return True
         if part.next == part.start:
             return False

@@ -228,7 +228,8 @@ class PopQuestions(Feature):
             start = max(self._choosing.start(wait, gid, key), self._store.queues.first_offset(key))
             rest += max(0, self._store.queues.next_offset(key) - start)
             if left and start < self._store.queues.next_offset(key):
-                found = await self._store.get_from_disk(key, start, left, self._config.hot_bytes, None)
+                test = self._deliverable(ALL, wait.topic, wait.group).test
+                found = await self._store.get_from_disk(key, start, left, self._config.hot_bytes, None, test)
                 parts += found.parts
                 left -= found.count
         ext = PopResponse(rest_num=rest).to_ext()
@@ -445,7 +446,7 @@ class PopProcessor(Feature):
 
         async def work() -> None:
             try:
-                wanted = wanted_of(wait, part)
+                wanted = self._deliverable(wanted_of(wait, part), wait.topic, wait.group)
                 found = await self._store.get_from_disk(
                     part.key, part.start, wait.count, self._config.cold_bytes, wanted.codes, wanted.test
                 )
@@ -470,8 +471,7 @@ class PopProcessor(Feature):
                 self.choosing.fill(fresh, found)
                 rest = self._store.queues.next_offset(part.key) - fresh.next
                 got = Gathered([fresh], max(0, rest), None)
-                if got.count or self.choosing.worth_logging(wait, fresh):
-                    self._take(wait, got)
+                self._take(wait, got)  # also without a message: else the next read would begin at the same place
                 if got.count:
                     return
         except (Refused, NotLeader, Busy, NotInMemory):

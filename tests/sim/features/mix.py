@@ -9,6 +9,7 @@ import trio
 
 from tests.sim.features.base import Feature
 from tests.sim.features.broadcast import Broadcast
+from tests.sim.features.compaction import Compaction
 from tests.sim.features.delays import Delays
 from tests.sim.features.filters import Filters
 from tests.sim.features.moves import Moves
@@ -35,8 +36,8 @@ KINDS: tuple[type[Feature], ...] = (
     Resets,
 )
 FEATURES = {kind.name: kind for kind in KINDS}
-_ALL = {**FEATURES, Moves.name: Moves}
-"""With what no plan draws, since it needs several groups: `python -m tests.sim --moves`."""
+_ALL = {**FEATURES, Moves.name: Moves, Compaction.name: Compaction}
+"""With what no plan draws: `python -m tests.sim --moves`, and `--compaction`."""
 STATES = tuple(state for kind in KINDS for state in kind.states)
 """What a campaign must reach."""
 RARE_STATES = tuple(state for kind in KINDS for state in kind.rare)

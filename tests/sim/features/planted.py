@@ -12,6 +12,7 @@ import trio
 
 import broker.features.delay
 import broker.filter.selection
+from broker.features import compaction
 from broker.features.delay import ScheduleService
 from broker.features.offsets import OffsetResets
 from broker.features.request_reply import ReplyProcessor
@@ -22,7 +23,9 @@ from broker.filter.selection import SqlFilter
 from broker.log.offset_commits import OffsetCommits
 from broker.metadata.locks import LockLeases, LockVerdict
 from broker.metadata.timers import TimerCancel
+from broker.store.message_store import MessageStore
 from tests.sim.bug import Bug, replaced
+from tests.sim.plan import with_compaction
 from trimq.client.assignment import Shares
 from trimq.client.delivery import Delivery
 from trimq.client.producer import Producer
@@ -234,6 +237,20 @@ def _resets_not_told() -> Any:
         yield
 
 
+# -- compaction ------------------------------------------------------------------------------------------------------
+
+
+def _retention_forgets_tables() -> Patch:
+    async def nothing(self: MessageStore) -> None:
+        return None
+
+    return replaced(MessageStore, "_oldest_compacted", lambda _: nothing)
+
+
+def _keys_collide() -> Patch:
+    return replaced(compaction, "_identity", lambda original: lambda head: bytes([original(head)[0] & 7]))
+
+
 CHANGES = ("kill", "transfer")
 
 FEATURE_BUGS: tuple[Bug, ...] = (
@@ -265,4 +282,13 @@ FEATURE_BUGS: tuple[Bug, ...] = (
     Bug("requests: a reply to whoever waits", ("kill",), patch=_reply_to_whoever_waits, feature="requests"),
     Bug("requests: replies are not handed over", ("kill",), patch=_replies_stay_here, feature="requests"),
     Bug("resets: not told, and no fence", ("kill",), patch=_resets_not_told, feature="resets"),
+    Bug("compaction: keys collide", ("kill",), patch=_keys_collide, feature="compaction", change=with_compaction),
+    Bug(
+        "compaction: retention spares no block",
+        CHANGES,
+        patch=_retention_forgets_tables,
+        feature="compaction",
+        change=with_compaction,
+        fault_s=20.0,
+    ),
 )

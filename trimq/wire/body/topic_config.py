@@ -12,6 +12,8 @@ from trimq.wire.body.base import I32, I64, UNSET, Body, Optional
 from trimq.wire.body.route import DataVersion, MappingDetail, MappingInfo
 
 __all__ = [
+    "CLEANUP_POLICY",
+    "COMPACTION",
     "KEEP_BYTES",
     "KEEP_TIME",
     "LOGICAL_QUEUES_MAX",
@@ -28,6 +30,9 @@ __all__ = [
     "TransactionList",
 ]
 
+CLEANUP_POLICY = "cleanup.policy"
+COMPACTION = "COMPACTION"
+"""A topic that is created with this policy keeps the newest message of each key."""
 KEEP_TIME = "reserve.time"
 """Attribute of a topic: the age at which its messages are deleted. RocketMQ has it for tiered stores, in hours."""
 KEEP_BYTES = "reserve.bytes"

@@ -1,0 +1,158 @@
+"""Compaction: the leader keeps the newest message of each key of a topic with `cleanup.policy=COMPACTION`.
+
+A *pass* reads one queue from its beginning and appends what survives to the log, in blocks (op 51). From then on every
+replica serves those offsets from the blocks, and retention may take the originals (docs/decisions/0022).
+
+A pass may end anywhere. Each block stands for itself, and they are written from low offsets to high ones, so a key's
+older values are gone before its tombstone is. The next leader begins anew.
+
+Keys and tombstones are RocketMQ's: the whole of KEYS is the key, within one queue, and an empty body deletes it.
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_left
+from hashlib import blake2b
+from typing import Final
+
+import trio
+
+from broker.features.feature import Feature
+from broker.log.requests import OutcomeUnknown
+from broker.metadata.ops import Compacted, CompactedTopicPut, queue_of, tid_of
+from broker.replication.base import Busy
+from broker.store.errors import StoreError
+from broker.store.queue_index import Blocks
+from trimq.errors import RecordError
+from trimq.message import properties
+from trimq.message.record import RecordHead, iter_records, unpack_record
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION
+
+__all__ = ["Compaction"]
+
+log = logging.getLogger(__name__)
+
+LOOK_EVERY_S: Final = 5.0
+BUSY_PAUSE_S: Final = 0.05
+KEYS_MAX: Final = 250_000
+"""New keys that one pass takes in, at about 130 bytes of memory each. The next pass goes on from there."""
+NEW_BYTES_MIN: Final = 1 << 20
+"""Less than this is not worth a pass for its size alone."""
+GROWTH: Final = 3
+"""Blocks are written anew when the log has grown by a segment and so many times the size of all of them."""
+BLOCK_BYTES: Final = 64 << 10
+BLOCKS_IN_FLIGHT: Final = 16
+READ_COUNT: Final = 512
+READ_BYTES: Final = 256 << 10
+
+
+class Compaction(Feature):
+    """Compacts one queue after the other, while this replica is the ready leader."""
+
+    async def run_term(self) -> None:
+        """Until cancelled."""
+        for info in self._state.topics.all():
+            if info.attributes.get(CLEANUP_POLICY) == COMPACTION and not isinstance(info, CompactedTopicPut):
+                log.warning(
+                    "a topic is not compacted: a version without compaction made it", extra={"topic": info.name}
+                )
+        while True:
+            await trio.sleep(LOOK_EVERY_S)
+            queues = self._state.compacted
+            reach = self._store.log.segment_bytes + GROWTH * sum(blocks.size for blocks in queues.values())
+            for key, blocks in sorted(queues.items()):
+                try:
+                    if await self._is_due(key, blocks, reach):
+                        await self.compact(key, blocks)
+                except (LookupError, StoreError, RecordError, OSError, OutcomeUnknown) as error:
+                    if topic := self._state.topics.by_id.get(tid_of(key)):
+                        place = {"topic": topic.name, "queue": queue_of(key), "error": str(error)}
+                        log.warning("a queue is not compacted this time", extra=place)
+
+    async def _is_due(self, key: int, blocks: Blocks, reach: int) -> bool:
+        """Whether a queue holds more than `reach` bytes of the log back, has doubled, or has changes that grow old."""
+        await trio.lowlevel.checkpoint()
+        store = self._store
+        oldest = await store.queues.oldest_position(key)
+        if oldest is not None and store.dispatched_end - oldest > reach:
+            return True
+        new = await store.queues.size(key, blocks.end, store.queues.next_offset(key))
+        if not new:
+            return False
+        if new >= max(blocks.size, min(NEW_BYTES_MIN, store.log.segment_bytes // 8)):
+            return True
+        return self._clock.wall_ms() - await store.store_time(key, blocks.end) >= store.config.retention.reserved_ms / 2
+
+    async def compact(self, key: int, blocks: Blocks) -> None:
+        """One pass. Raises `StoreError`, `OSError`, and as `Intake.apply`."""
+        free, total = self._store.space
+        if total and free < blocks.size:
+            raise StoreError(f"its {blocks.size} bytes have to be written anew, and {free} are free: make room")
+        clean = blocks.end
+        newest, end = await self._newest(key, clean)
+        offsets = sorted(newest.values())
+        # A reader that got a value must meet its tombstone: that outlasts the value by a pass, and by half this time.
+        forget_before_ms = self._clock.wall_ms() - self._store.config.retention.reserved_ms
+        most = min(BLOCK_BYTES, self._store.log.segment_bytes // 8)
+        held = bytearray()
+        at = first = held_end = written = 0
+        while at < end:
+            if at >= clean:
+                at = offsets[bisect_left(offsets, at)]
+            data, at = await self._read(key, at)
+            for head in iter_records(data):
+                offset = head.queue_offset
+                if offset >= end or newest.get(_identity(head), offset) != offset:
+                    continue
+                # The last message stays whatever it is: with it a consumer reaches the end of the queue.
+                old = offset < min(clean, end - 1) and head.store_ms < forget_before_ms
+                if old and not unpack_record(data, head.at, check_body=False).body:
+                    continue
+                if held and len(held) + head.size > most:
+                    written += 1
+                    await self._write(key, first, held_end, held, wait=written % BLOCKS_IN_FLIGHT == 0)
+                    first, held = held_end, bytearray()
+                held += data[head.at : head.at + head.size]
+                held_end = offset + 1
+        if held:
+            await self._write(key, first, held_end, held, wait=True)
+        self._counters.compactions += 1
+
+    async def _newest(self, key: int, at: int) -> tuple[dict[bytes, int], int]:
+        """The newest offset of each key from `at` on, and up to where that holds."""
+        newest: dict[bytes, int] = {}
+        end = self._store.queues.next_offset(key)
+        while at < end and len(newest) < KEYS_MAX:
+            data, at = await self._read(key, at)
+            for head in iter_records(data):
+                newest[_identity(head)] = head.queue_offset
+        return newest, at
+
+    async def _read(self, key: int, at: int) -> tuple[bytes, int]:
+        """Some records from an offset on, and where to read on."""
+        await trio.lowlevel.checkpoint()
+        found = await self._store.get_from_disk(key, at, READ_COUNT, READ_BYTES, None)
+        if not found.count:
+            raise StoreError(f"offset {at} cannot be read")
+        return b"".join(found.parts), found.next_offset
+
+    async def _write(self, key: int, first: int, end: int, records: bytearray, *, wait: bool) -> None:
+        ops = [Compacted(tid_of(key), queue_of(key), first, end, bytes(records))]
+        while True:
+            try:
+                if wait:
+                    await self._intake.apply(ops)
+                else:
+                    self._intake.put_ops(ops)
+            except Busy:
+                await trio.sleep(BUSY_PAUSE_S)
+            else:
+                self._counters.compaction_bytes += len(records)
+                return
+
+
+def _identity(head: RecordHead) -> bytes:
+    """A message's key, in 16 bytes. One without a key, delayed since before its topic was made, replaces no other."""
+    key = properties.get(head.properties, b"KEYS")
+    return blake2b(key, digest_size=16).digest() if key else head.queue_offset.to_bytes(8, "big")
