@@ -39,6 +39,7 @@ from broker.features.consumers import ConsumerProcessor
 from broker.features.delay import ScheduleService
 from broker.features.delay_routing import Placing, Wheel
 from broker.features.feature import Peers, ReplicaContext
+from broker.features.history import History
 from broker.features.joining import log_in_sync
 from broker.features.live_config import LiveConfig, creation_rules
 from broker.features.logical_queues import Homes, LogicalQueues, Serving
@@ -49,6 +50,7 @@ from broker.features.pop.revive import PopRevive
 from broker.features.pull import PullProcessor, Redirect
 from broker.features.query import QueryProcessor
 from broker.features.registration import Registration, create_system_topics
+from broker.features.repeat import Repeats
 from broker.features.request_reply import ReplyProcessor
 from broker.features.retention import DiskReserve, TopicRetention
 from broker.features.send import AtomicProcessor, SendProcessor
@@ -300,6 +302,7 @@ class Wiring:
             version=own_version(),
         )
         timers = TimerProcessor(replica, timer)
+        repeats = Repeats(replica, peers)
         accounts = AccountAdmin(replica, peers)
         retention = TopicRetention(replica, peers)
 
@@ -334,6 +337,8 @@ class Wiring:
             offsets=commits,
             send_back=send_back,
             timers=timers,
+            repeats=repeats,
+            history=History(replica, peers),
             transactions=TransactionProcessor(replica, placing, checks),
             clients=ClientProcessor(replica, members, registration),
             consumers=consumers,
@@ -380,6 +385,7 @@ class Wiring:
                 accounts.first,
                 schedule.run_term,
                 timer.run_term,
+                repeats.run_term,
                 checks.run_term,
                 revive.run_term,
                 moves.run_term,

@@ -24,6 +24,7 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any, Self, TypeVar, get_type_hints
 
@@ -138,10 +139,13 @@ class App:
         threads = anyio.CapacityLimiter(group.concurrency)
 
         async def handle(message: Received) -> None:
-            handler = group.handlers.get(message.topic)
+            topic = message.topic
+            if topic not in group.handlers:
+                topic = next((pattern for pattern in group.handlers if fnmatchcase(topic, pattern)), topic)
+            handler = group.handlers.get(topic)
             if handler is None:  # a retry that an earlier version of the application has left
                 raise LookupError(f"the group has no handler for the topic {message.topic!r}")
-            call = partial(handler.function, *[read(message) for read in readers[message.topic]])
+            call = partial(handler.function, *[read(message) for read in readers[topic]])
             result = call() if handler.is_async else await anyio.to_thread.run_sync(call, limiter=threads)
             if inspect.isawaitable(result):
                 result = await result

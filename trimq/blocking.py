@@ -50,7 +50,7 @@ from anyio.from_thread import BlockingPortal
 from trimq import outbox
 from trimq.client import client as asynchronous
 from trimq.client.admin import Admin as AsyncAdmin
-from trimq.client.admin import Cluster, Lag, Topic, Track
+from trimq.client.admin import Cluster, Cut, Lag, Schedule, Topic, Track
 from trimq.client.dead_letters import Buried, Edit, Redriven
 from trimq.client.dead_letters import DeadLetters as AsyncDeadLetters
 from trimq.client.model import (
@@ -742,6 +742,38 @@ class Admin:
         """How far each member is."""
         return self._portal.call(partial(self._admin.positions, group, topic))
 
+    def schedules(self, topic: str | None = None) -> Sequence[Schedule]:
+        """The repeating messages (`Client.repeat`) of one topic, or of all."""
+        return self._portal.call(partial(self._admin.schedules, topic))
+
+    def cancel_schedule(self, topic: str, name: str) -> bool:
+        """End a repeating message; False when the topic has none of this name."""
+        return self._portal.call(partial(self._admin.cancel_schedule, topic, name))
+
+    def create_cut(self, name: str) -> Cut:
+        """Give a name to the present ends of all queues: in each replica group, to one place of its log."""
+        return self._portal.call(partial(self._admin.create_cut, name))
+
+    def cuts(self) -> Sequence[Cut]:
+        """All cuts, the oldest first."""
+        return self._portal.call(self._admin.cuts)
+
+    def delete_cut(self, name: str) -> bool:
+        """Forget a cut; False when there is none of this name."""
+        return self._portal.call(partial(self._admin.delete_cut, name))
+
+    def cut_offsets(self, name: str, *topics: str) -> Mapping[Queue, int]:
+        """The first offset after a cut in each queue of these topics, or of all."""
+        return self._portal.call(partial(self._admin.cut_offsets, name, *topics))
+
+    def offsets_at(self, group: str, at: datetime, *topics: str) -> Mapping[Queue, int]:
+        """What a consumer group had committed at a time, in these topics or in all that it reads."""
+        return self._portal.call(partial(self._admin.offsets_at, group, at, *topics))
+
+    def replay(self, group: str, offsets: Mapping[Queue, int]) -> None:
+        """Have a new consumer group begin at what `cut_offsets` or `offsets_at` gave."""
+        self._portal.call(partial(self._admin.replay, group, offsets))
+
     def message(self, id: str, topic: str = "") -> AsyncReceived | None:
         """A message by its offset id, or with its topic by its unique id."""
         return self._portal.call(partial(self._admin.message, id, topic))
@@ -802,6 +834,12 @@ class Client:
     ) -> Receipt:  # Any: the fields of Message
         """Store one message; `fields` are those of `Message`."""
         return self._portal.call(partial(self._client.send, topic, body, **fields), timeout)
+
+    def repeat(
+        self, topic: str, body: bytes | str, /, *, name: str, cron: str, zone: str = "UTC", **fields: Any
+    ) -> Schedule:  # Any: the fields of Message
+        """Have the brokers send a message at the times of a cron expression; the same name again replaces it."""
+        return self._portal.call(partial(self._client.repeat, topic, body, name=name, cron=cron, zone=zone, **fields))
 
     def request(
         self, topic: str, body: bytes | str, /, *, timeout: float | None = None, **fields: Any

@@ -220,12 +220,12 @@ class Access:
         """Who sent a request that was admitted; None while accounts are off."""
         return self._accounts.get(command.ext.get(ACCESS_KEY, "")) if self.on else None
 
-    def sees(self, request: Request, kind: str, name: str) -> bool:
+    def sees(self, request: Request, kind: str, name: str, actions: Sequence[str] = SEE) -> bool:
         """Whether a list for this request may have the topic or group in it."""
         if not self.on:
             return True
         account = self.account_of(request.command)
-        return account is not None and self._may(account, kind, name, SEE, host_of(request.reply.peer), "")
+        return account is not None and self._may(account, kind, name, actions, host_of(request.reply.peer), "")
 
     def require(self, request: Request, action: str, topic: str) -> None:
         """Raise `Refused` unless the sender of an admitted request may send to (`PUB`) or read (`SUB`) the topic."""

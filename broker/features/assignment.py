@@ -3,22 +3,30 @@
 The broker knows the members of a consumer group; the queues of a topic lie in all replica groups, so it asks a name
 server for them, as a client would. In POP mode an assignment names replica groups and not queues (queue -1): the
 assigned consumer pops from any queue there. The mode of a (topic, consumer group) is an op of the log (36).
+
+The broker also says which topics a wildcard subscription has (9053). When a consumer group first asked for a pattern is
+kept among its settings: its members read from that time on what they hear of later.
 """
 
 from __future__ import annotations
 
+import fnmatch
+import re
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
-from broker.auth.accounts import GROUP
+from broker.auth.accounts import GROUP, SUB, TOPIC
 from broker.features.consumer_groups import Members
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.registration import Registration
+from broker.metadata.groups import SINCE, patterns_of
 from broker.metadata.ops import RequestMode
 from broker.server.request import Refused, Request
 from trimq.message.allocation import Averagely, AveragelyByCircle, Strategy
-from trimq.message.names import RETRY_PREFIX, BadName, check_group
+from trimq.message.names import RETRY_PREFIX, BadName, check_group, check_pattern, is_users_topic
 from trimq.message.pop import ANY_QUEUE
+from trimq.wire.body.base import encode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.pop import (
     POP,
@@ -32,12 +40,22 @@ from trimq.wire.body.pop import (
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
+from trimq.wire.headers.base import Header
 
 __all__ = ["AssignmentProcessor", "allocate_for_pop"]
 
 _STRATEGIES: Mapping[str, Strategy] = {each.name: each for each in (Averagely(), AveragelyByCircle())}
 _READABLE = 4
 _BROADCASTING = frozenset({"BROADCASTING", 0})
+PATTERNS_MAX = 256
+MATCHES_MAX = 4_000
+
+
+class _MatchHeader(Header, frozen=True, kw_only=True):
+    consumer_group: str
+    pattern: str
+    broadcast: bool = False
+    """Each member begins for itself: now."""
 
 
 class _Queue(NamedTuple):
@@ -83,6 +101,46 @@ class AssignmentProcessor(Feature):
         if topic.startswith(RETRY_PREFIX):
             return PULL, 0
         return self._state.pop.mode(topic, group) or (PULL, 0)
+
+    async def match(self, request: Request) -> bytes:
+        """Code 9053: the topics here that fit a pattern and that the account may read."""
+        header, config = _MatchHeader.from_ext(request.ext), self._config
+        try:
+            check_group(header.consumer_group)
+            fits = re.compile(fnmatch.translate(check_pattern(header.pattern))).match
+        except BadName as error:
+            raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
+        topics = [
+            info.name
+            for info in self._state.topics.all()
+            if fits(info.name)
+            and is_users_topic(info.name, config.cluster_name, config.broker_name)
+            and info.name != config.trace_topic_name
+            and self._access.sees(request, TOPIC, info.name, (SUB,))
+        ]
+        if len(topics) > MATCHES_MAX:
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"{len(topics)} topics match {header.pattern}, more than {MATCHES_MAX}: use a narrower pattern",
+            )
+        since = self._intake.log_time() if header.broadcast else await self._since(header)
+        return request.success({"since": str(since)}, body=encode_body(topics))
+
+    async def _since(self, header: _MatchHeader) -> int:
+        key, applied = SINCE + header.pattern, self._state.groups.get(header.consumer_group)
+        if applied is not None and key in applied.settings:
+            return int(applied.settings[key])
+        group = self._intake.ensure_group(header.consumer_group)
+        settings = {key: self._intake.log_time(), **group.settings}
+        if len(patterns_of(settings)) > PATTERNS_MAX:
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"consumer group {group.name} has used {PATTERNS_MAX} patterns, the limit: take another group",
+            )
+        await self._intake.apply([replace(group, settings=settings)])
+        if applied is None:
+            await self._registration.told()  # the client asks for the route of its retry topic next
+        return int(settings[key])
 
     async def route(self, request: Request) -> bytes:
         """Code 105, a name server's: passed on to one, for clients that know a broker's address only."""

@@ -12,7 +12,17 @@ from typing import Any, TypeAlias
 
 from broker.metadata.ops import GroupPut, Scalar
 
-__all__ = ["DEFAULTS", "KEYS", "PRIORITY_FACTOR", "GroupInfo", "GroupSettings", "Groups", "settings_of"]
+__all__ = [
+    "DEFAULTS",
+    "KEYS",
+    "PRIORITY_FACTOR",
+    "SINCE",
+    "GroupInfo",
+    "GroupSettings",
+    "Groups",
+    "patterns_of",
+    "settings_of",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +45,8 @@ class GroupSettings:
 DEFAULTS = GroupSettings()
 PRIORITY_FACTOR = "priority.factor"
 """An attribute, kept beside the settings: how many of a hundred pops go by priority. Without it, all."""
+SINCE = "since "
+"""With a pattern of topics, another key beside them: when the group first subscribed to it."""
 
 
 def _camel(name: str) -> str:
@@ -46,6 +58,11 @@ KEYS: Mapping[str, tuple[str, type[int]]] = {
     _camel(each.name): (each.name, bool if isinstance(each.default, bool) else int) for each in fields(GroupSettings)
 }
 """Wire and log key → (field, bool or int)."""
+
+
+def patterns_of(stored: Mapping[str, Scalar]) -> list[str]:
+    """All patterns to which a group has ever subscribed."""
+    return [key.removeprefix(SINCE) for key in stored if key.startswith(SINCE)]
 
 
 def settings_of(stored: Mapping[str, Scalar]) -> GroupSettings:

@@ -73,6 +73,7 @@ __all__ = [
     "ProducerRun",
     "Producers",
     "Progress",
+    "ProgressDel",
     "RequestMode",
     "Reset",
     "Scalar",
@@ -574,6 +575,23 @@ class Progress:
 
 
 @dataclass(frozen=True, slots=True)
+class ProgressDel:
+    """Forget a row that op 11 wrote."""
+
+    code: ClassVar[int] = 60
+    kind: str
+    key: int | str
+
+    def fields(self) -> list[Raw]:
+        return [self.kind, self.key]
+
+    @classmethod
+    def read(cls, raw: Sequence[Raw]) -> ProgressDel:
+        kind, key = raw
+        return cls(text(kind), key if type(key) is int else text(key))
+
+
+@dataclass(frozen=True, slots=True)
 class ConfigPut:
     """A setting of the whole replica group; "" as value takes it back."""
 
@@ -654,6 +672,7 @@ Op: TypeAlias = (
     | MembersPut
     | Locks
     | Progress
+    | ProgressDel
     | ConfigPut
     | InSync
     | Feature
@@ -686,6 +705,7 @@ _READERS: dict[int, Callable[[Sequence[Raw]], Op]] = {
     MembersPut.code: MembersPut.read,
     Locks.code: Locks.read,
     Progress.code: Progress.read,
+    ProgressDel.code: ProgressDel.read,
     ConfigPut.code: ConfigPut.read,
     InSync.code: InSync.read,
     Feature.code: Feature.read,
@@ -717,6 +737,7 @@ LEVEL_4 = 4
 LEVEL_OF: Mapping[int, int] = {
     **dict.fromkeys(_READERS, 1),
     **dict.fromkeys((AccountPut.code, AccountDel.code, Audited.code), ACCOUNTS_LEVEL),
+    ProgressDel.code: LEVEL_4,
     Trim.code: TRIM_LEVEL,
     **dict.fromkeys((CompactedTopicPut.code, Compacted.code), LEVEL_4),
     LogicalTopicPut.code: TRIM_LEVEL,

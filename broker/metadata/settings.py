@@ -5,7 +5,7 @@
 
 **Cursors** (`ProgressTable`) are a function of op 11. A service that moves messages (delay levels, timers,
 transactions) writes its cursor into the entry that carries what it delivered. So nothing is delivered twice or skipped,
-whoever leads next.
+whoever leads next. Schedules and cuts are rows of that table too; op 60 removes one.
 """
 
 from __future__ import annotations
@@ -115,6 +115,10 @@ class ProgressTable:
 
     def get(self, kind: str, key: int | str) -> Scalar | None:
         return self.values.get((kind, key))
+
+    def of_kind(self, kind: str) -> dict[int | str, Scalar]:
+        """A copy of all rows of a kind."""
+        return {key: value for (of, key), value in self.values.items() if of == kind}
 
     def put(self, kind: str, key: int | str, value: Scalar) -> None:
         self.values[kind, key] = value

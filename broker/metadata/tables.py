@@ -29,6 +29,7 @@ from broker.metadata.ops import (
     PopTake,
     Producers,
     Progress,
+    ProgressDel,
     RequestMode,
     Reset,
     TopicDel,
@@ -109,6 +110,8 @@ class Tables:
                 self.locks.put(gid, client, [key_of(tid, queue) for tid, queue in queues])
             case Progress(kind=kind, key=key, value=value):
                 self.progress.put(kind, key, value)
+            case ProgressDel(kind=kind, key=key):
+                self.progress.values.pop((kind, key), None)
             case ConfigPut(key=name, value=text):
                 self.settings.put(name, text)
             case InSync():

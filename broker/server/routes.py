@@ -29,14 +29,16 @@ from broker.auth.rights import (
     see_group,
     use_group,
 )
-from broker.features.admin.routes import Administration, admin_routes
+from broker.features.admin.routes import Administration, admin_routes, guarded
 from broker.features.assignment import AssignmentProcessor
 from broker.features.clients import ClientProcessor
 from broker.features.consumers import ConsumerProcessor
+from broker.features.history import History
 from broker.features.offsets import OffsetCommits
 from broker.features.pop.requests import AckProcessor, PopProcessor, PopQuestions
 from broker.features.pull import PullProcessor
 from broker.features.query import QueryProcessor
+from broker.features.repeat import Repeats
 from broker.features.request_reply import ReplyProcessor
 from broker.features.send import AtomicProcessor, SendProcessor
 from broker.features.send_back import SendBackProcessor
@@ -104,6 +106,8 @@ class Processors:
     offsets: OffsetCommits
     send_back: SendBackProcessor
     timers: TimerProcessor
+    repeats: Repeats
+    history: History
     transactions: TransactionProcessor
     clients: ClientProcessor
     consumers: ConsumerProcessor
@@ -163,11 +167,23 @@ def make_routes(serving: Processors, lanes: Lanes) -> Mapping[int, Route]:
         # timed messages
         Code.RECALL_MESSAGE: slow(serving.timers.recall, client, leader, right=SEND),
         Code.LIST_TIMERS: slow(serving.timers.list_waiting, query, leader, right=READ),
+        Code.PUT_SCHEDULE: slow(serving.repeats.declare, client, leader, right=SEND),
+        Code.DELETE_SCHEDULE: slow(serving.repeats.cancel, client, leader, right=SEND),
+        Code.LIST_SCHEDULES: slow(serving.repeats.list_all, client, leader, right=LOGIN),
+        # history
+        Code.CREATE_CUT: slow(serving.history.create_cut, admin, leader),
+        Code.DELETE_CUT: slow(
+            guarded(serving.history.delete_cut, serving.admin_allow, serving.admin.access), admin, leader
+        ),
+        Code.LIST_CUTS: slow(serving.history.list_cuts, admin, leader, right=LOOK),
+        Code.READ_CUT: slow(serving.history.read_cut, admin, leader, right=LOOK),
+        Code.QUERY_PAST_OFFSETS: slow(serving.history.stood, query, leader, right=see_group("consumerGroup")),
         # every login may send to the topic of replies
         Code.SEND_REPLY_MESSAGE: slow(serving.replies.reply, lanes.relay, Needs.ADMITTING, right=SEND),
         Code.SEND_REPLY_MESSAGE_V2: slow(serving.replies.reply, lanes.relay, Needs.ADMITTING, right=SEND),
         # consumers
         Code.GET_CONSUMER_LIST_BY_GROUP: slow(consumers.consumer_list, client, reading, right=USE),
+        Code.MATCH_TOPICS: slow(serving.assignments.match, client, leader, right=USE),
         Code.QUERY_CONSUMER_OFFSET: slow(consumers.query_offset, client, reading, right=see_group("consumerGroup")),
         Code.GET_MAX_OFFSET: slow(consumers.max_offset, client, reading, right=SEE_TOPIC),
         Code.GET_MIN_OFFSET: slow(consumers.min_offset, client, reading, right=SEE_TOPIC),

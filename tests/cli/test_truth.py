@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
@@ -149,6 +150,15 @@ STEPS = (
          "C_REPLY_TOPIC kind read_queues 1 write_queues 1 brokers b topic OFFSET_MOVED_EVENT", soon=True),
     Step("updateBrokerConfig -b {b} -k fileReservedTime -v 48", "72 - 48", "before 72 now 48", "success"),
     Step("getBrokerConfig -b {b}", *["fileReservedTime 48"] * 3),
+    Step("schedule set T leap '0 9 29 2 *' hi --zone Asia/Tokyo", *["leap ... 0 9 29 2 ... Asia Tokyo"] * 2),
+    Step("schedule list", "T leap 0 9 29 2 Asia Tokyo ... 00 00 00 b", "topic T name leap group b cron 0 9 29 2"),
+    Step("schedule cancel T leap", "leap cancelled", "leap cancelled true"),
+    Step("cut create c1", "c1 ... b", "name c1 ... groups b"), Step("cut list", "c1 ... b", "name c1 ... groups b"),
+    moved("cut show c1", 3, mqadmin=False),
+    moved("cut replay c1 r1 -t T", 3, mqadmin=False), behind("r1", 0),
+    Step("cut delete c1", "c1 deleted", "c1 deleted true"),
+    moved("consumer history g now", 1, mqadmin=False),
+    moved("consumer replay g now r2", 1, mqadmin=False), behind("r2", 5),
     done("deleteExpiredCommitLog -b {b}", "0 segments removed"),
     done("cleanExpiredCQ -b {b}", "nothing to do"),
     done("cleanUnusedTopic -b {b}", "nothing to do"),
@@ -208,7 +218,7 @@ async def walk(store: Path, form: str, ask: Callable[[str, list[str]], str] = ou
         nursery.start_soon(consume, mq)
         for step in STEPS:
             chosen = form if getattr(step, form) is not None else "text"
-            words = [*step.line.format(**known).split(), "-n", server.namesrv]
+            words = [*shlex.split(step.line.format(**known)), "-n", server.namesrv]
             expected, until = getattr(step, chosen).format(**known), trio.current_time() + HANG_S * step.soon
             while not says(output := await trio.to_thread.run_sync(ask, chosen, words), expected):
                 assert trio.current_time() < until, f"{step.line} does not say {expected!r}:\n{output}"

@@ -75,6 +75,7 @@ EVERY_OP = st.one_of(
     st.builds(ops.MembersPut, ids, st.lists(names, max_size=4).map(tuple)),
     st.builds(ops.Locks, ids, names, st.lists(st.tuples(ids, queues), max_size=4)),
     st.builds(ops.Progress, names, st.one_of(offsets, names), scalars),
+    st.builds(ops.ProgressDel, names, st.one_of(offsets, names)),
     st.builds(ops.ConfigPut, names, names, names),
     st.builds(ops.InSync, offsets, st.lists(names, max_size=3).map(tuple), offsets),
     st.builds(ops.Feature, offsets),
@@ -109,7 +110,7 @@ def test_assembling_is_encoding(count: int) -> None:
 
 
 def test_every_code_has_a_level() -> None:
-    assert sorted(ops.LEVEL_OF) == [*range(1, 13), *range(14, 19), 24, 25, *range(32, 41), 45, 50, 51]
+    assert sorted(ops.LEVEL_OF) == [*range(1, 13), *range(14, 19), 24, 25, *range(32, 41), 45, 50, 51, 60]
 
 
 @pytest.mark.parametrize("payload", [[2, 5, []], [1, 5, [[13, 1]]], [1, 5, [[63]]], [1, 5, [["x"]]], [1, 5, [[True]]]])

@@ -54,7 +54,7 @@ def command(
     """Print the messages of TOPIC.
 
     Without a group nothing is remembered: the queues are read from --from on. With a group the command is one more
-    consumer of it: printing a message acknowledges it.
+    consumer of it: printing a message acknowledges it. Then TOPIC may be a pattern, as in 'orders-*'.
     """
     for option, value in (
         ("group", group),
@@ -66,6 +66,8 @@ def command(
     ):
         if value is not None and not value.strip():  # as "$TAG" gives it when nobody has set TAG
             fail(f"--{option} is empty: give it a value, or leave it out", 2)
+    if "*" in topic and not group:
+        fail(f"{topic} is a pattern, which is read with a group: add --group", 2)
     if group and no_follow:
         fail("--no-follow reads without a group: a group always waits for more", 2)
     if group and (key or until):
@@ -113,7 +115,7 @@ async def _consume(
                 async with mq.subscribe(topic, group=group, filter=wanted, start=begin) as consumer:
                     async for message in consumer:
                         async with message:
-                            _print(message, as_json)
+                            _print(message, as_json, with_topic="*" in topic)
                         moved(1)
                         left -= 1
                         if left <= 0:
@@ -148,11 +150,12 @@ def _tags(text: str) -> str:
     return tags
 
 
-def _print(message: trimq.Received, as_json: bool) -> None:
+def _print(message: trimq.Received, as_json: bool, *, with_topic: bool = False) -> None:
     text = message.body.decode("utf-8", "backslashreplace")
     if not as_json:
         tag = f" [{message.tag}]" if message.tag else ""
-        click.echo(f"{message.queue.group}:{message.queue.id}@{message.offset}{tag} {text}")
+        topic = f"{message.topic} " if with_topic else ""
+        click.echo(f"{topic}{message.queue.group}:{message.queue.id}@{message.offset}{tag} {text}")
         return
     fields = {
         "id": message.id,

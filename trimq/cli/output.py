@@ -14,9 +14,12 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import click
+
+if TYPE_CHECKING:
+    from trimq.client.client import Client
 
 __all__ = [
     "INTERRUPTED",
@@ -30,8 +33,11 @@ __all__ = [
     "read_time",
     "run_async",
     "utc",
+    "with_client",
 ]
 
+
+T = TypeVar("T")
 
 DEFAULT_NAMESRV = "127.0.0.1:9876"
 
@@ -194,6 +200,20 @@ def run_async(command: Callable[[], Awaitable[None]]) -> None:
         if isinstance(leaves[0], BrokenPipeError):
             raise leaves[0] from None
         fail(_line(leaves[0]))
+
+
+def with_client(namesrv: str, call: Callable[[Client], Awaitable[T]]) -> T:
+    """The result of one call of the library; an error ends the command as in `run_async`."""
+    from trimq.client.client import connect
+
+    results: list[T] = []
+
+    async def run() -> None:
+        async with connect(namesrv) as mq:
+            results.append(await call(mq))
+
+    run_async(run)
+    return results[0]
 
 
 def _leaves(error: BaseException) -> Iterator[BaseException]:

@@ -14,6 +14,9 @@ the message's queue, its subscription, and who is connected.
 `Moving` moves a consumer group while it runs: reset by time, to an end, to an offset; clone; where its members are. A
 consumer group exists per replica group, and so do its offsets: every group that holds the topic is asked, and what they
 set is put together. Asking again is harmless.
+
+`Schedules` keeps each repeating message in one of its topic's replica groups. `History` puts together what all groups
+say of a cut or a time, and has a new consumer group begin there.
 """
 
 from __future__ import annotations
@@ -25,25 +28,28 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
+from zlib import crc32
+
+import anyio
 
 from trimq.client.connection import Instance, refusal
 from trimq.client.dead_letters import DeadLetters, open_dead_letters
-from trimq.client.encoding import decode_records
-from trimq.client.model import Position, Queue, Received, Start, Tag, Timed, to_ms
+from trimq.client.encoding import BODY_BYTES_MAX, decode_records, is_postponed, prepare
+from trimq.client.model import Message, Position, Queue, Received, Start, Tag, Timed, from_ms, to_ms
 from trimq.client.pull_consumer import UNACKNOWLEDGED
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import LEADER_ID, PERM_READ, PERM_WRITE, Route
 from trimq.client.timing import side_by_side
 from trimq.errors import BadRequest, NoRoute, RecordError, TrimqError
 from trimq.message.ids import host_text, parse_offset_message_id
-from trimq.message.names import LOGICAL_GROUP, check_topic, is_system_topic, retry_topic
+from trimq.message.names import LOGICAL_GROUP, check_group, check_topic, is_system_topic, retry_topic
 from trimq.message.record import unpack_records
 from trimq.message.trace import TRACE_TOPIC, Step, read_steps
 from trimq.wire.body.base import Body, decode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.running import ConsumeDirectlyResult, ConsumerRunningInfo, read_consumer_table, read_reset_body
 from trimq.wire.body.stats import ConsumerConnection, ConsumeStats
-from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, CutRow, Places, ScheduleRow
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import (
@@ -56,12 +62,28 @@ from trimq.wire.headers.admin import (
 from trimq.wire.headers.offset import ConsumerStatusHeader, ResetOffsetHeader
 from trimq.wire.headers.pull import QueryMessageHeader, ViewMessageHeader, ViewMessageResponse
 
-__all__ = ["Admin", "Cluster", "ClusterGroup", "Finding", "Lag", "Moving", "QueueLag", "Topic", "Track", "TrackKind"]
+__all__ = [
+    "Admin",
+    "Cluster",
+    "ClusterGroup",
+    "Cut",
+    "Finding",
+    "Lag",
+    "Moving",
+    "QueueLag",
+    "Schedule",
+    "Schedules",
+    "Topic",
+    "Track",
+    "TrackKind",
+]
 
 
 FOREVER_MS = (1 << 63) - 1
 LIMIT_MAX = 64
 CANCELS_AT_A_TIME = 64
+QUESTIONS_AT_A_TIME = 64
+SEARCH_PAUSE_S = 0.05
 
 
 class TrackKind(enum.Enum):
@@ -107,7 +129,7 @@ class Finding:
         except RecordError:
             return None
         header = ViewMessageHeader(offset=position)
-        for name in await self._all_groups():
+        for name in await _all_groups(self._instance):
             command = Command(code=RequestCode.VIEW_MESSAGE_BY_ID, ext=header.to_ext())
             answer = await self._instance.call(name, command)
             if answer.code == ResponseCode.SUCCESS:
@@ -198,19 +220,13 @@ class Finding:
 
     async def running_info(self, group: str, client_id: str) -> ConsumerRunningInfo:
         last = NoRoute("no broker is known", advice="check the name server's address")
-        for name in await self._all_groups():
+        for name in await _all_groups(self._instance):
             ext = {"consumerGroup": group, "clientId": client_id, "jstackEnable": "false"}
             answer = await self._instance.call(name, Command(code=RequestCode.GET_CONSUMER_RUNNING_INFO, ext=ext))
             if answer.code == ResponseCode.SUCCESS:
                 return ConsumerRunningInfo.from_json(answer.body)
             last = NoRoute(answer.remark, advice="see who is connected: trimq admin consumerProgress")
         raise last
-
-    async def _all_groups(self) -> list[str]:
-        info = await self._instance.namesrv.cluster()
-        for name, broker in info.brokerAddrTable.items():
-            self._instance.routes.group(name).routed(dict(broker.brokerAddrs))
-        return sorted(info.brokerAddrTable)
 
 
 def _messages(body: bytes, group: str) -> list[Received]:
@@ -374,6 +390,192 @@ class Cluster:
     groups: Sequence[ClusterGroup]
 
 
+@dataclass(frozen=True, slots=True, order=True)
+class Schedule:
+    """A message that the brokers send again and again."""
+
+    topic: str
+    name: str
+    group: str
+    """The replica group that keeps it."""
+    cron: str
+    zone: str
+    due: datetime
+    """Its next occurrence."""
+
+
+@dataclass(frozen=True, slots=True)
+class Cut:
+    """A named place in the log of each replica group."""
+
+    name: str
+    at: datetime
+    groups: Sequence[str]
+    missing: Sequence[str]
+    """Replica groups that should have it too: making it was broken off, or they are gone."""
+
+
+async def _ask(instance: Instance, group: str, code: int, ext: dict[str, str], body: bytes = b"") -> bytes:
+    answer = await instance.call(group, Command(code=code, ext=ext, body=body))
+    if answer.code == ResponseCode.INVALID_PARAMETER:
+        raise BadRequest(answer.remark)
+    if answer.code != ResponseCode.SUCCESS:
+        raise refusal(answer, group)
+    return bytes(answer.body)
+
+
+async def _all_groups(instance: Instance) -> list[str]:
+    info = await instance.namesrv.cluster()
+    for name, broker in info.brokerAddrTable.items():
+        instance.routes.group(name).routed(dict(broker.brokerAddrs))
+    return sorted(info.brokerAddrTable)
+
+
+class Schedules:
+    """See the module docstring. Part of `trimq.Client` and `trimq.Admin`."""
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+
+    async def declare(self, message: Message, name: str, cron: str, zone: str) -> Schedule:
+        if is_postponed(message) or message.order_key:
+            raise BadRequest("a repeating message has neither a delay nor an order_key")
+        topic, routes = check_topic(message.topic), self._instance.routes
+        outgoing = prepare(message, BODY_BYTES_MAX + 1)
+        if await routes.refresh(topic) is None:
+            await BrokerApi(self._instance).create_missing(topic)
+        groups = [each.group for each in await self._copies(topic, name)][:1]
+        groups = groups or sorted({routes.home(queue) for queue in (await routes.route(topic)).write_queues})
+        if not groups:
+            raise NoRoute(f"no queue of {topic!r} may be written", advice="check the permission of topic and broker")
+        ext = {"topic": topic, "name": name, "cron": cron, "zone": zone}
+        ext |= {"properties": outgoing.properties, "flag": str(message.flag)}
+        group = groups[crc32(name.encode()) % len(groups)]
+        await _ask(self._instance, group, RequestCode.PUT_SCHEDULE, ext, outgoing.body)
+        # Somebody who saw another route may have chosen another group. All keep the first by name.
+        copies = await self._copies(topic, name)
+        await self._delete(copies[1:])
+        if not copies:
+            raise NoRoute(f"the schedule {name} was cancelled meanwhile, or {group} left", advice="declare it again")
+        return copies[0]
+
+    async def cancel(self, topic: str, name: str) -> bool:
+        copies = await self._copies(check_topic(topic), name)
+        await self._delete(copies)
+        return bool(copies)
+
+    async def of(self, topic: str) -> list[Schedule]:
+        """Of a topic; "": of all."""
+        if topic:
+            groups = [group.name for group in (await self._instance.routes.whole(topic)).groups]
+        else:
+            groups = await _all_groups(self._instance)
+        found: list[Schedule] = []
+        for group in groups:
+            body = await _ask(self._instance, group, RequestCode.LIST_SCHEDULES, {"topic": topic})
+            rows = decode_body(body, list[ScheduleRow])
+            found += [Schedule(row.topic, row.name, group, row.cron, row.zone, from_ms(row.dueMs)) for row in rows]
+        return sorted(found)
+
+    async def _copies(self, topic: str, name: str) -> list[Schedule]:
+        return [each for each in await self.of(topic) if each.name == name]
+
+    async def _delete(self, copies: Sequence[Schedule]) -> None:
+        for each in copies:
+            ext = {"topic": each.topic, "name": each.name}
+            await _ask(self._instance, each.group, RequestCode.DELETE_SCHEDULE, ext)
+
+
+class History:
+    """See the module docstring. Part of `trimq.Admin`."""
+
+    def __init__(self, instance: Instance) -> None:
+        self._instance = instance
+        self._api = BrokerApi(instance)
+
+    async def create_cut(self, name: str) -> Cut:
+        groups = await _all_groups(self._instance)
+        if any(cut.name == name for cut in await self.cuts()):
+            raise BadRequest(f"there is a cut {name} already", advice="delete it, or choose another name")
+        ext = {"name": name, "token": str(self._instance.rng.getrandbits(53)), "groups": " ".join(groups)}
+        for group in groups:  # in one order, so that of two who choose the same name one gets all groups
+            await _ask(self._instance, group, RequestCode.CREATE_CUT, ext)
+        return await self._cut(name)
+
+    async def cuts(self) -> list[Cut]:
+        rows: dict[tuple[str, int], dict[str, CutRow]] = {}
+        for group in await _all_groups(self._instance):
+            for row in decode_body(await _ask(self._instance, group, RequestCode.LIST_CUTS, {}), list[CutRow]):
+                rows.setdefault((row.name, row.token), {})[group] = row
+        found: list[Cut] = []
+        for parts in rows.values():
+            first = next(iter(parts.values()))
+            found.append(Cut(first.name, from_ms(first.atMs), list(parts), sorted(first.groups - parts.keys())))
+        return sorted(found, key=lambda cut: (cut.at, cut.name))
+
+    async def delete_cut(self, name: str) -> bool:
+        groups = [group for cut in await self.cuts() if cut.name == name for group in cut.groups]
+        for group in groups:
+            await _ask(self._instance, group, RequestCode.DELETE_CUT, {"name": name})
+        return bool(groups)
+
+    async def _cut(self, name: str) -> Cut:
+        found = [cut for cut in await self.cuts() if cut.name == name]
+        if not found:
+            raise BadRequest(f"there is no cut {name}", advice="trimq admin cut list shows all")
+        if missing := [group for cut in found for group in cut.missing]:
+            raise BadRequest(f"the cut {name} lacks {', '.join(missing)}", advice="start that group, or delete the cut")
+        return found[0]
+
+    async def at_cut(self, name: str, topics: Sequence[str]) -> dict[Queue, int]:
+        await self._cut(name)
+        return await self._all_queues(await self._places(RequestCode.READ_CUT, {"name": name}), topics)
+
+    async def stood(self, group: str, at: datetime, topics: Sequence[str]) -> dict[Queue, int]:
+        ext = {"consumerGroup": group, "timestamp": str(to_ms(at)), "topics": " ".join(topics)}
+        parts = await self._places(RequestCode.QUERY_PAST_OFFSETS, ext)
+        if not any(part.offsets for part in parts):
+            where = f" in {', '.join(topics)}" if topics else ""
+            raise BadRequest(f"consumer group {group} had no offsets{where} at {at}", advice="check name and time")
+        return await self._all_queues(parts, topics)
+
+    async def _places(self, code: int, ext: dict[str, str]) -> list[Places]:
+        async def ask(group: str) -> Places:
+            while True:
+                places = Places.from_json(await _ask(self._instance, group, code, ext))
+                if not places.more:
+                    return places
+                await anyio.sleep(SEARCH_PAUSE_S)
+
+        return await side_by_side(ask, await _all_groups(self._instance), most=QUESTIONS_AT_A_TIME)
+
+    async def _all_queues(self, parts: Sequence[Places], topics: Sequence[str]) -> dict[Queue, int]:
+        """An offset for every queue of these topics, or of all that are named: 0 where none is told."""
+        known = {topic for part in parts for topic in part.topics}
+        if unknown := sorted(set(topics) - known):
+            raise BadRequest(f"no offsets are known of {', '.join(unknown)}", advice="check the topic's name")
+        routes = await side_by_side(self._instance.routes.whole, sorted(topics or known), most=QUESTIONS_AT_A_TIME)
+        offsets = dict.fromkeys(sorted(queue for route in routes for queue in route.read_queues), 0)
+        for topic, group, number, offset in (row for part in parts for row in part.offsets):
+            if (queue := Queue(topic, group, number)) in offsets:
+                offsets[queue] = max(offsets[queue], offset)  # each group that a logical queue was in tells of it
+        return offsets
+
+    async def replay(self, group: str, offsets: Mapping[Queue, int]) -> None:
+        async def check(queue: Queue) -> None:
+            if (await self._api.stands(group, queue))[0] not in (None, offsets[queue]):
+                raise BadRequest(f"consumer group {group} reads {queue.topic} already", advice="name a new group")
+            if (gone := await self._api.first_offset(queue) - offsets[queue]) > 0:
+                raise BadRequest(
+                    f"{gone} messages of {queue} that the replay needs are deleted",
+                    advice="choose other topics, or begin later",
+                )
+
+        check_group(group)
+        await side_by_side(check, offsets, most=QUESTIONS_AT_A_TIME)
+        await side_by_side(lambda each: self._api.commit(group, *each), offsets.items(), most=QUESTIONS_AT_A_TIME)
+
+
 class Admin:
     """See the module docstring. `Client.admin`."""
 
@@ -381,6 +583,7 @@ class Admin:
         self._instance = instance
         self._moving = Moving(instance)
         self._finding = Finding(instance)
+        self._history = History(instance)
 
     async def create_topic(
         self,
@@ -503,6 +706,45 @@ class Admin:
     async def positions(self, group: str, topic: str) -> Mapping[str, Mapping[Queue, int]]:
         """Client id to the offsets that this member says it has reached; only of those that can say."""
         return await self._moving.positions(group, topic)
+
+    async def schedules(self, topic: str | None = None) -> Sequence[Schedule]:
+        """The repeating messages (`Client.repeat`) of one topic, or of all."""
+        return await Schedules(self._instance).of(topic or "")
+
+    async def cancel_schedule(self, topic: str, name: str) -> bool:
+        """End a repeating message; False when the topic has none of this name."""
+        return await Schedules(self._instance).cancel(topic, name)
+
+    async def create_cut(self, name: str) -> Cut:
+        """Give a name to the present ends of all queues: in each replica group, to one place of its log."""
+        return await self._history.create_cut(name)
+
+    async def cuts(self) -> Sequence[Cut]:
+        """All cuts, the oldest first."""
+        return await self._history.cuts()
+
+    async def delete_cut(self, name: str) -> bool:
+        """Forget a cut; False when there is none of this name."""
+        return await self._history.delete_cut(name)
+
+    async def cut_offsets(self, name: str, *topics: str) -> Mapping[Queue, int]:
+        """The first offset after a cut in each queue of these topics, or of all."""
+        return await self._history.at_cut(name, topics)
+
+    async def offsets_at(self, group: str, at: datetime, *topics: str) -> Mapping[Queue, int]:
+        """What a consumer group had committed at a time, in these topics or in all that it reads.
+
+        0 for a queue that it had not begun. Raises `BadRequest` when the log does not reach back far enough.
+        """
+        return await self._history.stood(group, at, topics)
+
+    async def replay(self, group: str, offsets: Mapping[Queue, int]) -> None:
+        """Have a new consumer group begin at what `cut_offsets` or `offsets_at` gave.
+
+        Raises `BadRequest` and sets nothing when messages from there on are deleted, or the group stands elsewhere in
+        one of the queues. A call that was broken off may be repeated.
+        """
+        await self._history.replay(group, offsets)
 
     async def message(self, id: str, topic: str = "") -> Received | None:
         """A message by its offset id, or with its topic by its unique id; None when it is not (or no longer) there.

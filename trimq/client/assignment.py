@@ -16,7 +16,7 @@ Letting go commits first, then gives the lock back, so that the next owner begin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -315,16 +315,21 @@ class Assignment:
             await self._join()
         self._joined_ms = dict.fromkeys(self.topics, self._instance.clock.wall_ms())
 
-    async def add(self, topic: str, wanted: Filter) -> None:
-        """Read another topic from the next rebalance on. Raises as `look_around`."""
+    async def add(self, topic: str, wanted: Filter, since_ms: int | None = None) -> None:
+        """Read another topic from the next rebalance on. Raises as `look_around`.
+
+        `since_ms`: it matches a pattern to which the group has subscribed since then.
+        """
         self._instance.routes.want(topic)
         try:
-            route = await self._api.find_topic(self._group, topic, wanted)
+            route = await self._api.find_topic(self._group, topic, wanted, create=since_ms is None)
         except BaseException:
             self._instance.routes.unwant(topic)
             raise
         if route is not None:
             self._known_at_start |= frozenset(route.read_queues)
+        if since_ms is not None:
+            self._joined_ms[topic] = since_ms
         self.topics[topic] = wanted
 
     def remove(self, topic: str) -> None:
@@ -356,13 +361,18 @@ class Assignment:
     def _missing(self) -> list[str]:
         return [topic for topic in self.topics if self._instance.routes.known(topic) is None]
 
-    async def run(self, *, task_status: anyio.abc.TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
-        """Keep assigned, committed and locked until cancelled, or until `leave`."""
+    async def run(
+        self,
+        *beside: Callable[[], Coroutine[None, None, None]],
+        task_status: anyio.abc.TaskStatus[None] = anyio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Keep assigned, committed and locked until cancelled, or until `leave`, which ends what runs `beside` too."""
         self._ended = anyio.Event()
         try:
             with self._scope:
                 async with anyio.create_task_group() as tasks:
-                    tasks.start_soon(self._keep_assigned)
+                    for work in (self._keep_assigned, *beside):
+                        tasks.start_soon(work)
                     if self._local is not None:
                         tasks.start_soon(self._local.run)
                     elif not self._broadcast:

@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any
 
-from trimq.client.admin import Admin
+from trimq.client.admin import Admin, Schedule, Schedules
 from trimq.client.connection import Instance, open_instance
 from trimq.client.model import Message, Receipt
 from trimq.client.options import PopOptions, ProducerOptions, PullOptions, PushOptions, takes
@@ -64,6 +64,17 @@ class Client:
         """
         data = body.encode() if isinstance(body, str) else body
         return await self._sender.send(Message(topic=topic, body=data, **fields))
+
+    async def repeat(
+        self, topic: str, body: bytes | str, /, *, name: str, cron: str, zone: str = "UTC", **fields: Any
+    ) -> Schedule:  # Any: the fields of Message
+        """Have the brokers send a message at the times of a cron expression, until `Admin.cancel_schedule`.
+
+        A topic has one schedule of each `name`: call this at every start. `cron`: minute, hour, day, month, weekday, or
+        with the second before them. `zone`: whose clocks are meant, such as `Europe/Berlin`. Raises `BadRequest`.
+        """
+        message = Message(topic=topic, body=body.encode() if isinstance(body, str) else body, **fields)
+        return await Schedules(self.instance).declare(message, name, cron, zone)
 
     async def request(self, topic: str, body: bytes | str, /, **fields: Any) -> Reply:  # Any: the fields of Message
         """Send a message and wait for the reply of whoever consumes it (`Received.reply`).

@@ -23,7 +23,7 @@ from trimq.client.transactions import Checker
 from trimq.errors import BadRequest
 from trimq.message.allocation import Averagely, Strategy
 from trimq.message.compression import compress
-from trimq.message.names import check_group, check_topic
+from trimq.message.names import check_group, check_pattern, check_topic
 
 __all__ = [
     "ConsumerOptions",
@@ -110,14 +110,17 @@ class ConsumerOptions:
     max_attempts: int = 16
     topics: Mapping[str, Filter] = field(init=False)
     """`topic` and `filter` in one: what is wanted of each topic."""
+    patterns: Mapping[str, Filter] = field(init=False)
+    """The same for the names that have a `*` in them."""
 
     def __post_init__(self) -> None:
         named = [self.topic] if isinstance(self.topic, str) else self.topic
         topics = dict(named) if isinstance(named, Mapping) else dict.fromkeys(named, self.filter)
-        object.__setattr__(self, "topics", topics)
+        object.__setattr__(self, "topics", {name: each for name, each in topics.items() if "*" not in name})
+        object.__setattr__(self, "patterns", {name: each for name, each in topics.items() if "*" in name})
         check_group(self.group)
         for topic, wanted in topics.items():
-            check_topic(topic)
+            (check_pattern if "*" in topic else check_topic)(topic)
             if not isinstance(wanted, Tag | Sql):
                 raise BadRequest(f"filter={wanted!r}", advice='say which kind: trimq.Tag("paid"), trimq.Sql("n > 1")')
         if isinstance(self.start, str):
@@ -134,6 +137,7 @@ class PushOptions(ConsumerOptions):
     read; a queue that appears later is always read from its first message. `limits`: how much it takes on at once
     (`prefetch` is short for `Limits(messages=...)`). `max_attempts`: after so many failed deliveries a message
     goes to the dead letters. `allocation`: how the members share the queues, the same for all members.
+    A name with `*` stands for all topics that match, also those that are created later.
     """
 
     _: KW_ONLY
@@ -163,7 +167,7 @@ class PopOptions(ConsumerOptions):
     """`topic` is a name, several, or each with a filter; the filters of one group have to be equal. `invisible`:
     seconds for which a message is nobody else's. `ordered`: the messages of one queue in order, nothing else of
     that queue meanwhile. `start` counts for queues that this group has never read. `max_attempts`: after so many
-    failed attempts a message goes to the dead letters.
+    failed attempts a message goes to the dead letters. A name with `*` stands for all topics that match.
     """
 
     _: KW_ONLY

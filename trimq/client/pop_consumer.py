@@ -36,13 +36,14 @@ import anyio.abc
 from trimq.client.connection import Instance
 from trimq.client.delivery import DEAD_LETTER, InProcess, Offered, Retries, check_concurrency, run_handlers
 from trimq.client.encoding import decode_records
-from trimq.client.model import Queue, Received
+from trimq.client.model import Filter, Queue, Received, Start
 from trimq.client.options import INVISIBLE_MAX_S, PopOptions
 from trimq.client.push_consumer import describe
 from trimq.client.request_reply import send_reply
 from trimq.client.requests import BrokerApi, PopApi
 from trimq.client.routes import PERM_READ
 from trimq.client.timing import Backoff, open_background
+from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import BadRequest, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.message.pop import Handle
@@ -235,6 +236,10 @@ class PopConsumer:
         self._offered = Offered()
         self._outstanding = Outstanding(instance, self._api, options, self._offered)
         self._pollers: dict[tuple[str, str], anyio.CancelScope] = {}
+        self._topics = dict(options.topics)
+        self._matched: dict[str, int] = {}
+        """Those of them that match a pattern → since when the group has subscribed to it."""
+        self._stopped = False
         self._described = describe(options, options.topics, instance.clock.wall_ms())
 
     # For applications
@@ -299,7 +304,7 @@ class PopConsumer:
 
     async def _look_around(self) -> None:
         """Find the topics, have a missing one created where that is allowed. Raises `NoRoute`, `BadRequest`."""
-        for topic, wanted in self._options.topics.items():
+        for topic, wanted in self._topics.items():
             self._instance.routes.want(topic)
             route = await self._broker.find_topic(self.group, topic, wanted)
             if route is not None and route.homes:
@@ -308,29 +313,55 @@ class PopConsumer:
     async def _join(self) -> None:
         """Make the group known and ask from now on."""
         await self._instance.beat()
-        for topic in self._options.topics:
+        for topic in self._topics:
             self._route_changed(topic)
+
+    async def _take_matches(self, matches: Mapping[str, Match]) -> None:
+        if self._stopped:
+            return
+        routes = self._instance.routes
+        for topic in sorted(self._matched.keys() - matches.keys()):
+            del self._matched[topic], self._topics[topic]
+            routes.unwant(topic)
+            for place in [place for place in self._pollers if place[0] == topic]:
+                self._pollers.pop(place).cancel()
+        for topic, (wanted, since_ms) in matches.items():
+            if topic not in self._topics:
+                route = await self._broker.find_topic(self.group, topic, wanted, create=False)
+                if route is not None and route.homes:
+                    log.warning("a topic matches whose logical queues cannot be popped", extra={"topic": topic})
+                elif not self._stopped:
+                    self._topics[topic], self._matched[topic] = wanted, since_ms
+                    routes.want(topic)
+        await self._join()
+
+    async def _begin_at(self, topic: str, group: str, since_ms: int) -> None:
+        """Have queues that the consumer group has never read begin at a time, which a pop cannot say."""
+        for queue in (await self._instance.routes.route(topic)).read_queues:
+            if queue.group == group and (await self._broker.stands(self.group, queue))[0] is None:
+                await self._broker.commit(self.group, queue, await self._broker.offset_at(queue, since_ms))
 
     def _route_changed(self, topic: str) -> None:
         """A topic may live in more replica groups than before."""
-        route = self._instance.routes.known(topic) if topic in self._options.topics else None
+        route = self._instance.routes.known(topic) if topic in self._topics and not self._stopped else None
         for group in route.groups if route is not None else ():
             if group.perm & PERM_READ and (topic, group.name) not in self._pollers:
                 scope = self._pollers[topic, group.name] = anyio.CancelScope()
-                self._tasks.start_soon(self._poll_within, scope, topic, group.name)
+                self._tasks.start_soon(self._poll_within, scope, topic, group.name, self._topics[topic])
 
     def _forget_topics(self) -> None:
         """Undo `_look_around`."""
-        for topic in self._options.topics:
+        for topic in self._topics:
             self._instance.routes.unwant(topic)
 
-    async def _poll_within(self, scope: anyio.CancelScope, topic: str, group: str) -> None:
+    async def _poll_within(self, scope: anyio.CancelScope, topic: str, group: str, wanted: Filter) -> None:
         with scope:
-            await self._poll(topic, group)
+            await self._poll(topic, group, wanted)
 
-    async def _poll(self, topic: str, group: str) -> None:
+    async def _poll(self, topic: str, group: str, wanted: Filter) -> None:
         """Ask one replica group for one topic, whenever somebody waits."""
         backoff = Backoff(self._instance.rng, first_s=0.05, most_s=1.0)
+        start = self._options.start
         attempt, tries = self._new_attempt(), 0
         while True:
             await self._offered.demand.wait()
@@ -340,15 +371,18 @@ class PopConsumer:
                 await self._instance.routes.find_leader(group)
                 continue
             try:
+                if start is Start.LAST and topic in self._matched:
+                    await self._begin_at(topic, group, self._matched[topic])
+                    start = Start.FIRST
                 found = await self._api.pop(
                     targets[tries % len(targets)],
                     group,
                     topic,
-                    self._options.topics[topic],
+                    wanted,
                     count=min(max(self._offered.waiting, 1), COUNT_MAX),
                     invisible_ms=round(self._options.invisible * 1000),
                     hold_s=HOLD_S,
-                    start=self._options.start,
+                    start=start,
                     ordered=self._options.ordered,
                     attempt=attempt,
                 )
@@ -361,17 +395,17 @@ class PopConsumer:
                 continue
             backoff.reset()
             attempt, tries = self._new_attempt(), 0
-            self._arrived(group, topic, found)
+            self._arrived(group, topic, wanted, found)
 
     def _new_attempt(self) -> str:
         """Repeated after a lost answer, an ordered pop gets the same messages again instead of waiting for them."""
         return f"{self._instance.rng.getrandbits(64):016x}" if self._options.ordered else ""
 
-    def _arrived(self, group: str, topic: str, found: list[Popped]) -> None:
+    def _arrived(self, group: str, topic: str, wanted: Filter, found: list[Popped]) -> None:
         behind: dict[int, deque[Received]] = {}
         for popped, out in self._outstanding.popped(group, found):
             queue = Queue(topic, group, popped.handle.queue)
-            for message in decode_records(popped.raw, queue, self._options.topics[topic], out):
+            for message in decode_records(popped.raw, queue, wanted, out):
                 message = replace(message, attempt=message.attempt + popped.count, topic=topic)
                 if not self._options.ordered:
                     self._offered.offer([message])
@@ -389,6 +423,7 @@ class PopConsumer:
 
     def stop(self) -> None:
         """No new messages from here on; iterations end."""
+        self._stopped = True
         self._offered.close()
         for scope in self._pollers.values():
             scope.cancel()
@@ -413,6 +448,10 @@ async def open_pop_consumer(instance: Instance, options: PopOptions) -> AsyncIte
             stop_watching = instance.routes.watch(consumer._route_changed)
             try:
                 await consumer._join()
+                if options.patterns:
+                    wildcards = Wildcards(instance, options, consumer._take_matches)
+                    await wildcards.begin()
+                    tasks.start_soon(wildcards.run)
                 yield consumer
             finally:
                 consumer.stop()

@@ -33,6 +33,7 @@ from trimq.client.options import ConsumerOptions, PushOptions
 from trimq.client.queue_reader import Holding, Reader
 from trimq.client.requests import filter_kind
 from trimq.client.timing import open_background
+from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import BadRequest
 from trimq.logs import library_log
 from trimq.message.names import check_topic
@@ -143,6 +144,9 @@ class PushConsumer:
         self._instance = instance
         self._options = options
         self._since_ms = instance.clock.wall_ms()
+        self._version = self._since_ms
+        self._matched: set[str] = set()
+        """Topics that are read because they match a pattern."""
         self._described = self._describe(self._since_ms)
 
     # For applications
@@ -206,18 +210,31 @@ class PushConsumer:
         """Read a topic no more: its queues are committed and left. Its messages that wait for a retry still come."""
         if topic not in self._assignment.topics or topic == self._assignment.retry_topic:
             raise BadRequest(f"{topic} is not subscribed to")
+        if topic in self._matched:
+            raise BadRequest(f"{topic} is read because it matches a pattern", advice="pause its queues instead")
         self._assignment.remove(topic)
         await self._resubscribed()
 
     async def _resubscribed(self) -> None:
         """Brokers keep the newest subscription: the version has to grow."""
-        version = max(self._instance.clock.wall_ms(), self._described.subscriptionDataSet[0].subVersion + 1)
-        self._described = self._describe(version)
+        self._version = max(self._instance.clock.wall_ms(), self._version + 1)
+        self._described = self._describe(self._version)
+        await self._assignment.rejoin()
+
+    async def _take_matches(self, matches: Mapping[str, Match]) -> None:
+        for topic in sorted(self._matched - matches.keys()):
+            self._matched.remove(topic)
+            self._assignment.remove(topic)
+        for topic, match in matches.items():
+            if topic not in self._assignment.topics:
+                await self._assignment.add(topic, *match)
+                self._matched.add(topic)
         await self._assignment.rejoin()
 
     def _describe(self, version: int) -> ConsumerData:
         model = "BROADCASTING" if self._options.broadcast else "CLUSTERING"
-        return describe(self._options, self._assignment.topics, version, model=model)
+        named = {topic: each for topic, each in self._assignment.topics.items() if topic not in self._matched}
+        return describe(self._options, named, version, model=model)
 
     def pause(self, *queues: Queue) -> None:
         """Stop reading these queues, or all that are held now; what was read ahead is still delivered."""
@@ -305,7 +322,12 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
             stop_answering = instance.feature(Questions).add(consumer)
             try:
                 await assignment.join()
-                await tasks.start(assignment.run)
+                if options.patterns:
+                    wildcards = Wildcards(instance, options, consumer._take_matches, broadcast=options.broadcast)
+                    await wildcards.begin()
+                    await tasks.start(assignment.run, wildcards.run)
+                else:
+                    await tasks.start(assignment.run)
                 if not options.ordered and not options.broadcast and options.limits.process_s != inf:
                     tasks.start_soon(consumer._delivery.watch_handlers)
                 yield consumer

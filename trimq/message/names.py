@@ -21,6 +21,8 @@ __all__ = [
     "RETRY_PREFIX",
     "BadName",
     "check_group",
+    "check_name",
+    "check_pattern",
     "check_topic",
     "dlq_topic",
     "group_of_retry",
@@ -29,6 +31,7 @@ __all__ = [
     "is_reserved",
     "is_system_group",
     "is_system_topic",
+    "is_users_topic",
     "reply_topic",
     "retry_topic",
 ]
@@ -86,6 +89,18 @@ def check_group(name: str) -> str:
     return _check(name, "group", MAX_GROUP_BYTES)
 
 
+def check_name(name: str, what: str) -> str:
+    """The same for other things that users name: a schedule, a cut."""
+    return _check(name, what, MAX_GROUP_BYTES)
+
+
+def check_pattern(pattern: str) -> str:
+    """The same for a topic's name in which `*` stands for any characters."""
+    if len(pattern) > MAX_TOPIC_BYTES or _LEGAL.fullmatch(pattern.replace("*", "_")) is None:
+        raise BadName(f"the pattern {pattern[:MAX_TOPIC_BYTES]!r} is not a topic's name with * for any characters")
+    return pattern
+
+
 def _check(name: str, what: str, limit: int) -> str:
     if not name.strip():
         raise BadName(f"the {what} name is empty")
@@ -139,3 +154,8 @@ def group_of_retry(topic: str) -> str | None:
 def holds_work(topic: str, cluster: str, broker_name: str) -> bool:
     """Whether an application waits for this topic's messages: its own topics, their retries and dead letters."""
     return not (is_system_topic(topic) or is_reserved(topic) or topic in (cluster, broker_name, reply_topic(cluster)))
+
+
+def is_users_topic(topic: str, cluster: str, broker_name: str) -> bool:
+    """Whether this topic is neither the system's nor a consumer group's."""
+    return holds_work(topic, cluster, broker_name) and not is_derived(topic)

@@ -187,6 +187,19 @@ class RequestCode(IntEnum):
     LIST_LEFTOVERS = 9033
     REMOVE_GROUP = 9034
     """trimq extension: what would be lost with a replica group."""
+    PUT_SCHEDULE = 9050
+    """Have a message sent again and again."""
+    DELETE_SCHEDULE = 9051
+    LIST_SCHEDULES = 9052
+    MATCH_TOPICS = 9053
+    """The topics of a wildcard subscription."""
+    CREATE_CUT = 9054
+    """Give the present ends of all queues a name."""
+    DELETE_CUT = 9055
+    LIST_CUTS = 9056
+    READ_CUT = 9057
+    QUERY_PAST_OFFSETS = 9058
+    """Where a consumer group stood at a time."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

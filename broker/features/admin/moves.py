@@ -29,6 +29,7 @@ from broker.features.consumer_groups import Leases
 from broker.features.feature import Feature, Peers, ReplicaContext
 from broker.features.logical_queues import Homes, LogicalQueues, succeeded
 from broker.features.registration import Registration
+from broker.features.repeat import schedules_of
 from broker.metadata.op_fields import I64_MAX, QUEUE_MAX
 from broker.metadata.ops import LEVEL_OF, Locks, LogicalTopicPut, OffsetsPut, Op, Reset, key_of
 from broker.metadata.queue_mapping import UNDECIDED, Chain, Piece, QueueMapping, continued, decided, read_chain
@@ -228,6 +229,8 @@ class Moves(Feature):
                 unread, by = self._topics.unread(info, range(max(info.read_queues, info.write_queues)))
                 if unread:
                     left.append(f"{info.name}: {unread} messages not read by {by}")
+        for row in schedules_of(self._state.tables):
+            left.append(f"{row.topic}: the schedule {row.name} is kept here; cancel it and declare it again")
         return request.success(body=encode_body(left))
 
     # --- the old home

@@ -6,13 +6,14 @@ Also the topics of a group (343) and its subscription (345).
 from __future__ import annotations
 
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 
 import trio
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.offsets import OffsetCommits
 from broker.features.statistics import Statistics
-from broker.metadata.groups import GroupInfo
+from broker.metadata.groups import GroupInfo, patterns_of
 from broker.metadata.ops import LogicalTopicPut, key_of, tid_of
 from broker.metadata.topics import TopicInfo
 from broker.server.request import Refused, Request
@@ -187,6 +188,8 @@ class ProgressAdmin(Feature):
         subscribed = set(live.subscriptions()) if live is not None else set()
         if not subscribed:
             return found
+        for pattern in patterns_of(group.settings):  # heartbeats do not name what matches
+            subscribed.update(info.name for info in found if fnmatchcase(info.name, pattern))
         retries = {retry_topic(group.name), *(pop_retry_topic(topic, group.name) for topic in subscribed)}
         return [info for info in found if info.name in subscribed | retries]
 

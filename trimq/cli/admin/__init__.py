@@ -107,7 +107,7 @@ command = _Admin(
         "skipAccumulatedMessage": Entry("trimq.cli.admin.consumer:skip", "Skip what a group has not consumed."),
         "cloneGroupOffset": Entry("trimq.cli.admin.consumer:clone", "Have a group stand where another one stands."),
         "consumer": Entry(
-            "trimq.cli.admin.consumer:consumer", "Move a running consumer group: reset, skip, clone, where."
+            "trimq.cli.admin.consumer:consumer", "Offsets of a group: reset, skip, clone, where, history, replay."
         ),
         "message": Entry("trimq.cli.admin.message:message", "Messages: show, find, track, consume again."),
         "sendMessage": Entry("trimq.cli.admin.message:send_message", "Send one message."),
@@ -130,6 +130,8 @@ command = _Admin(
         "topic": Entry("trimq.cli.admin.spread:topic", "Logical queues: create, spread over replica groups, move."),
         "group": Entry("trimq.cli.admin.group:command", "Replica groups: members, leaders, new groups, strategy."),
         "dlq": Entry("trimq.cli.admin.dlq:dlq", "Dead letters: list, show, redrive, edit."),
+        "cut": Entry("trimq.cli.admin.consumer:cut", "Named places in the log: create, list, show, replay, delete."),
+        "schedule": Entry("trimq.cli.admin.message:schedule", "Repeating messages: set, list, cancel."),
         "timer": Entry("trimq.cli.admin.message:timer", "Messages that wait for their time: list, cancel."),
     },
 )

@@ -1,13 +1,14 @@
 """`trimq admin` commands for consumer groups: which there are, their lag and settings, and `consumer`.
 
 `trimq admin consumer` moves a group's offsets while it runs, and shows which position each member has reached.
+`consumer history`, `consumer replay` and `cut` go back in the log.
 
 `trimq admin statsAll`, `brokerConsumeStats`: what goes through topics, and where consumer groups are late.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -38,6 +39,7 @@ from trimq.cli.output import (
     read_time,
     run_async,
     utc,
+    with_client,
 )
 from trimq.errors import NoRoute
 from trimq.message.names import (
@@ -57,6 +59,7 @@ from trimq.wire.headers.admin import ConsumerConnectionHeader, ConsumeStatsHeade
 
 if TYPE_CHECKING:
     import trimq
+    from trimq.client.admin import Cut
     from trimq.client.model import Position
 
 __all__ = [
@@ -68,6 +71,7 @@ __all__ = [
     "consumer",
     "consumer_progress",
     "counted",
+    "cut",
     "delete_group",
     "group_config",
     "lags_of",
@@ -553,6 +557,106 @@ def _queue(topic: str, text: str) -> trimq.Queue:
     if not sep or not number.isascii() or not number.isdigit():
         fail(f"-q {text}: a queue is written BROKER:NUMBER, as in broker-a:0", 2)
     return trimq.Queue(topic, broker, int(number))
+
+
+_topics = click.option("-t", "--topic", "topics", multiple=True, help="Only this topic. Repeatable.")
+_at = click.option("--at", required=True, metavar="TIME", help="As in 2031-05-01T12:00, or 90m for so long ago.")
+_into = click.option("--into", required=True, metavar="GROUP", help="The new consumer group.")
+_cut_name = click.option("--name", required=True, help="Of the cut.")
+
+
+@consumer.command("history")
+@namesrv_option
+@click.option("-g", "--group", required=True)
+@_at
+@_topics
+@json_option
+def history(namesrv: str, group: str, at: str, topics: tuple[str, ...], as_json: bool) -> None:
+    """Where a consumer group stood at a time."""
+    when = read_time(at, "--at")
+    _show(with_client(namesrv, lambda mq: mq.admin.offsets_at(group, when, *topics)), as_json)
+
+
+@consumer.command("replay")
+@namesrv_option
+@click.option("-g", "--group", required=True)
+@_at
+@_into
+@_topics
+@json_option
+def replay(namesrv: str, group: str, at: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
+    """Have a new consumer group begin where another one stood at a time."""
+    when = read_time(at, "--at")
+    offsets = with_client(namesrv, lambda mq: mq.admin.offsets_at(group, when, *topics))
+    with_client(namesrv, lambda mq: mq.admin.replay(into, offsets))
+    _show(offsets, as_json)
+
+
+@click.group("cut")
+def cut() -> None:
+    """Named places in the log, across all topics: create, list, show, replay, delete."""
+
+
+@cut.command("create")
+@namesrv_option
+@_cut_name
+@json_option
+def cut_create(namesrv: str, name: str, as_json: bool) -> None:
+    """Give a name to the present ends of all queues."""
+    _show_cuts([with_client(namesrv, lambda mq: mq.admin.create_cut(name))], as_json)
+
+
+@cut.command("list")
+@namesrv_option
+@json_option
+def cut_list(namesrv: str, as_json: bool) -> None:
+    """All cuts, the oldest first."""
+    _show_cuts(with_client(namesrv, lambda mq: mq.admin.cuts()), as_json)
+
+
+@cut.command("show")
+@namesrv_option
+@_cut_name
+@_topics
+@json_option
+def cut_show(namesrv: str, name: str, topics: tuple[str, ...], as_json: bool) -> None:
+    """The first offset after a cut in each queue."""
+    _show(with_client(namesrv, lambda mq: mq.admin.cut_offsets(name, *topics)), as_json)
+
+
+@cut.command("replay")
+@namesrv_option
+@_cut_name
+@_into
+@_topics
+@json_option
+def cut_replay(namesrv: str, name: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
+    """Have a new consumer group begin at a cut."""
+    offsets = with_client(namesrv, lambda mq: mq.admin.cut_offsets(name, *topics))
+    with_client(namesrv, lambda mq: mq.admin.replay(into, offsets))
+    _show(offsets, as_json)
+
+
+@cut.command("delete")
+@namesrv_option
+@_cut_name
+@json_option
+def cut_delete(namesrv: str, name: str, as_json: bool) -> None:
+    """Forget a cut; messages stay. Exit status 1 when there is none of this name."""
+    if not with_client(namesrv, lambda mq: mq.admin.delete_cut(name)):
+        fail(f"there is no cut {name}: trimq admin cut list shows all")
+    if as_json:
+        print_json({"name": name, "deleted": True})
+    else:
+        click.echo(f"{name}: deleted")
+
+
+def _show_cuts(cuts: Sequence[Cut], as_json: bool) -> None:
+    if as_json:
+        print_json([{**asdict(each), "at": each.at.isoformat()} for each in cuts])
+    else:
+        rows = [[c.name, f"{c.at:%Y-%m-%d %H:%M:%S}", " ".join(c.groups), " ".join(c.missing)] for c in cuts]
+        print_table(["cut", "made (UTC)", "brokers", "missing"], rows)
 
 
 def _show(offsets: Mapping[trimq.Queue, int], as_json: bool) -> None:

@@ -1,7 +1,7 @@
 """`trimq admin` commands for messages: send and find them, show who consumed one, have one consumed again.
 
 `queryMsgBy...` and `sendMessage` are mqadmin's names for what `message` and `trimq send` do. `timer` has the messages
-that wait for their time.
+that wait for their time, `schedule` those that repeat.
 """
 
 from __future__ import annotations
@@ -15,13 +15,23 @@ from typing import TYPE_CHECKING
 import click
 
 from trimq.cli.admin.browse import fields, known_queue, stamp
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, read_time, run_async, utc
+from trimq.cli.output import (
+    fail,
+    json_option,
+    namesrv_option,
+    print_json,
+    print_table,
+    read_time,
+    run_async,
+    utc,
+    with_client,
+)
 from trimq.errors import NoRoute
 from trimq.message.trace import TRACE_TOPIC
 
 if TYPE_CHECKING:
     import trimq
-    from trimq.client.admin import Track
+    from trimq.client.admin import Schedule, Track
 
 __all__ = [
     "fields",
@@ -30,6 +40,7 @@ __all__ = [
     "query_by_key",
     "query_by_offset",
     "query_by_unique_key",
+    "schedule",
     "send_message",
     "timer",
 ]
@@ -390,3 +401,58 @@ async def _cancel(namesrv: str, topic: str, ids: tuple[str, ...], as_json: bool)
     missed = sum(not result["cancelled"] for result in results)
     if missed:
         fail(f"{missed} of {len(results)} messages did not wait any more")
+
+
+@click.group("schedule")
+def schedule() -> None:
+    """Messages that the brokers send again and again: set, list, cancel."""
+
+
+@schedule.command("set")
+@namesrv_option
+@click.option("-t", "--topic", required=True)
+@click.option("--name", required=True, help="A topic has one schedule of each name.")
+@click.option("--cron", required=True, help="[Second] minute hour day month weekday, as in '30 6 * * MON-FRI'.")
+@click.option("-p", "--body", required=True, help="What the message says, as UTF-8.")
+@click.option("--zone", default="UTC", show_default=True, help="Time zone, as in Europe/Berlin.")
+@click.option("--tag", help="The message's tag.")
+@json_option
+def schedule_set(
+    namesrv: str, topic: str, name: str, cron: str, body: str, zone: str, tag: str | None, as_json: bool
+) -> None:
+    """Make a schedule, or replace it."""
+    content = body.encode("utf-8", "surrogateescape")
+    made = with_client(namesrv, lambda mq: mq.repeat(topic, content, name=name, cron=cron, zone=zone, tag=tag))
+    _print_schedules([made], as_json)
+
+
+@schedule.command("list")
+@namesrv_option
+@click.option("-t", "--topic", help="Only those of this topic.")
+@json_option
+def schedule_list(namesrv: str, topic: str | None, as_json: bool) -> None:
+    """All schedules, and when each is due next."""
+    _print_schedules(with_client(namesrv, lambda mq: mq.admin.schedules(topic)), as_json)
+
+
+@schedule.command("cancel")
+@namesrv_option
+@click.option("-t", "--topic", required=True)
+@click.option("--name", required=True)
+@json_option
+def schedule_cancel(namesrv: str, topic: str, name: str, as_json: bool) -> None:
+    """End a schedule. Exit status 1 when there is none of this name."""
+    if not with_client(namesrv, lambda mq: mq.admin.cancel_schedule(topic, name)):
+        fail(f"{topic} has no schedule {name}: trimq admin schedule list shows all")
+    if as_json:
+        print_json({"name": name, "cancelled": True})
+    else:
+        click.echo(f"{name}: cancelled")
+
+
+def _print_schedules(found: Sequence[Schedule], as_json: bool) -> None:
+    if as_json:
+        print_json([{**asdict(each), "due": each.due.isoformat()} for each in found])
+    else:
+        rows = [[s.topic, s.name, s.cron, s.zone, f"{s.due:%Y-%m-%d %H:%M:%S}", s.group] for s in found]
+        print_table(["topic", "name", "cron", "zone", "next (UTC)", "broker"], rows)

@@ -1,5 +1,5 @@
 """Bodies of topic and consumer group configurations (18, 21, 200, 201, 225), and the lists of what waits: timed
-messages (9020), undecided transactions (9022).
+messages (9020), undecided transactions (9022), schedules (9052). And places in the log's history (9056 to 9058).
 
 A broker's registration with a name server contains the topic configurations too.
 """
@@ -18,8 +18,11 @@ __all__ = [
     "KEEP_TIME",
     "LOGICAL_QUEUES_MAX",
     "CreateTopicList",
+    "CutRow",
     "MoveQueues",
     "OpenTransaction",
+    "Places",
+    "ScheduleRow",
     "SubscriptionGroupConfig",
     "SubscriptionGroupList",
     "SubscriptionGroupTable",
@@ -152,3 +155,33 @@ class SubscriptionGroupTable(Body, frozen=True, kw_only=True):
     dataVersion: DataVersion = DataVersion()
     forbiddenTable: Optional[dict[str, dict[str, int]]] = UNSET
     subscriptionGroupTable: dict[str, SubscriptionGroupConfig] = {}
+
+
+class ScheduleRow(Body, frozen=True, kw_only=True):
+    """The answer to 9052 is a list of these."""
+
+    topic: str
+    name: str
+    cron: str
+    zone: str
+    dueMs: I64
+
+
+class CutRow(Body, frozen=True, kw_only=True):
+    """The answer to 9056 is a list of these. The log has them in the same form."""
+
+    name: str
+    token: I64
+    """The same in all replica groups that made this cut at one request."""
+    atMs: I64
+    groups: list[str]
+    """Those that were asked to."""
+
+
+class Places(Body, frozen=True, kw_only=True):
+    """The answer to 9057 and 9058."""
+
+    topics: list[str] = []
+    offsets: list[tuple[str, str, int, int]] = []
+    """Topic, replica group, queue, offset. Other queues of the topics had not begun."""
+    more: bool = False

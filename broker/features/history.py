@@ -1,0 +1,380 @@
+"""The log as a history: named cuts (9054 to 9057), and where a consumer group stood at a time (9058).
+
+**A cut** is the end of every queue at one place of the log. The leader reads the ends and logs them in one step, so no
+message is before the cut unless all that were stored earlier are, and no atomic send is divided.
+
+**Where a group stood** is written down nowhere but in the ops that moved it. `_Search` finds the entry of that time and
+reads away from it in both directions by turns. Backwards it meets the last op that set each offset. Forwards it learns
+which offsets have not moved since, so that a queue at rest does not cost the whole log. One request does a second's
+worth of that and the client asks again: a search that nobody waits for any more costs nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import cbor2
+import trio
+
+from broker.features.feature import Feature, Peers, ReplicaContext
+from broker.features.pop.choosing import INVISIBLE_MAX_MS
+from broker.metadata import ops
+from broker.metadata.op_fields import I64_MAX
+from broker.metadata.ops import LogicalTopicPut, key_of, queue_of, tid_of
+from broker.metadata.topics import TopicInfo
+from broker.server.request import Refused, Request
+from broker.store.commit_log import CommitLog
+from broker.store.entry import Entry, EntryKind
+from broker.store.errors import StoreError
+from trimq.message import names
+from trimq.message.record import iter_records
+from trimq.wire.body.base import encode_body
+from trimq.wire.body.topic_config import CutRow, Places
+from trimq.wire.codes import ResponseCode
+from trimq.wire.headers.base import I64, Header
+
+__all__ = ["History"]
+
+CUT: Final = "cut"
+ENDS: Final = "cut ends"
+"""Kinds of rows in the table of progress, by the cut's name: a `CutRow` as JSON, and {queue key: end} as CBOR."""
+CUTS_MAX: Final = 100
+CUT_QUEUES_MAX: Final = 50_000
+
+SEARCHES_MAX: Final = 16
+WORK_S: Final = 1.0
+READ_BYTES: Final = 128 << 10
+AHEAD_MS: Final = 60_000
+"""A client's "now" may be so far ahead of ours."""
+
+
+class _Move(NamedTuple):
+    """What one op does to one queue of a consumer group."""
+
+    op: ops.Op
+    key: int
+    offsets: Sequence[int]
+
+
+def _moves(op: ops.Op, gid: int) -> Iterator[_Move]:
+    match op:
+        case ops.OffsetsPut():
+            yield from (_Move(op, key_of(tid, queue), [at]) for of, tid, queue, at in op.offsets if of == gid)
+        case ops.Reset() if op.gid == gid:
+            yield from (_Move(op, key_of(tid, queue), [at]) for tid, queue, at in op.offsets)
+        case ops.PopDone():
+            yield from (_Move(op, key_of(tid, queue), done) for of, tid, queue, done in op.rows if of == gid)
+        case ops.PopTake() | ops.OrderTake() if op.gid == gid:
+            yield _Move(op, key_of(op.tid, op.queue), op.offsets)
+        case ops.PopHide() if op.gid == gid:
+            yield _Move(op, key_of(op.tid, op.queue), [op.offset])
+
+
+@dataclass(slots=True)
+class _Trail:
+    """What is known so far of one queue at the time that was asked for.
+
+    A group that pops stands at the first message that it had taken and not finished. Those show in either direction:
+    as taken within the longest invisible time before and not acknowledged, or as acknowledged afterwards.
+    """
+
+    present: int
+    """The offset now, or the lowest one that was acknowledged after the time."""
+    low: int = I64_MAX
+    """The lowest offset that was seen to be unfinished at the time."""
+    sure: bool = False
+    popped_ms: int = 0
+    """Of the last pop before the time."""
+    done: set[int] = field(default_factory=set)
+    """Acknowledged before the time, and their pops are not met yet."""
+    popped_since: bool = False
+    set_since: bool = False
+
+    def before(self, move: _Move, time_ms: int) -> None:
+        """The next older op."""
+        op, _, offsets = move
+        if self.sure:
+            return
+        if isinstance(op, ops.PopDone):
+            self.done.update(offsets)
+        elif isinstance(op, ops.OffsetsPut | ops.Reset):
+            self.low, self.sure = self.low if self.popped_ms else offsets[0], True
+        else:
+            self.low = min([self.low, *(each for each in offsets if each not in self.done)])
+            if isinstance(op, ops.OrderTake):  # the only batch that is out
+                self.low, self.sure = min(self.low, offsets[-1] + 1 if offsets else op.next), True
+            elif isinstance(op, ops.PopTake):
+                self.done.difference_update(offsets)
+                if not self.popped_ms:
+                    self.low, self.popped_ms = min(self.low, op.next), time_ms
+
+    def after(self, move: _Move) -> None:
+        """The next newer op."""
+        if isinstance(move.op, ops.OffsetsPut | ops.Reset):
+            self.set_since = True
+        else:
+            self.popped_since = True
+            self.present = min([self.present, *move.offsets])
+
+    def offset(self, back_to_ms: int, *, up_to_now: bool) -> int | None:
+        """The answer, if what was read is enough for one."""
+        if self.sure or (self.popped_ms and back_to_ms < self.popped_ms - INVISIBLE_MAX_MS):
+            return self.low
+        if up_to_now and not self.set_since and (self.popped_ms or not self.popped_since):
+            return min(self.low, self.present)
+        return None
+
+
+class _Search:
+    """One question, between its requests. Its calls raise as `CommitLog.read` does."""
+
+    def __init__(self, log: CommitLog, gid: int, offsets: dict[int, int], last: int, arrived: set[int]) -> None:
+        """`offsets`: where the group stands after the entry `last`."""
+        self.open = {key: _Trail(offset) for key, offset in offsets.items()}
+        self.found: dict[int, int] = {}
+        self.arrived = arrived
+        """Ids of topics of which a logical queue came here from another group at some time."""
+        self.remapped: set[int] = set()
+        """Those of them that changed after the time."""
+        self._log, self._gid, self._last = log, gid, last
+        self._older = self._newer = 0
+        """The next entry in each direction."""
+        self._back_to_ms = I64_MAX
+
+    async def begin(self, time_ms: int) -> None:
+        """Find the last entry that is not after the time."""
+        low, high = self._log.first_index, self._last + 1
+        while low < high:
+            at = middle = (low + high) // 2
+            time = 0
+            while at < high and not (time := _time_of(await self._log.load(at))):
+                at += 1
+            low, high = (at + 1, high) if 0 < time <= time_ms else (low, middle)
+        if low == self._log.first_index > 1:
+            raise LookupError("the log begins later")
+        self._older, self._newer = low - 1, low
+
+    async def step(self) -> bool:
+        """Read on in both directions. False: the search is over."""
+        if self._newer <= self._last:
+            await self._forwards()
+        if self.open and self._older >= self._log.first_index:
+            await self._backwards()
+        up_to_now, at_start = self._newer > self._last, self._older < self._log.first_index
+        for key, trail in list(self.open.items()):
+            offset = trail.offset(0 if at_start and up_to_now else self._back_to_ms, up_to_now=up_to_now)
+            if offset is not None:
+                self.found[key] = offset
+                del self.open[key]
+        return bool(self.open and not at_start) or bool((self.open or self.arrived) and not up_to_now)
+
+    async def _forwards(self) -> None:
+        for entry in (await self._log.read(self._newer, READ_BYTES))[: self._last + 1 - self._newer]:
+            for op in (await _ops_of(entry))[1]:
+                if isinstance(op, LogicalTopicPut) and op.tid in self.arrived:
+                    self.remapped.add(op.tid)
+                for move in _moves(op, self._gid):
+                    if move.key in self.open:
+                        self.open[move.key].after(move)
+            self._newer = entry.index + 1
+
+    async def _backwards(self) -> None:
+        log, newest = self._log, self._log.entry_id(self._older)
+        end = newest.end if newest is not None else (await log.load(self._older)).end
+        first = log.index_at(max(log.first_position, end - READ_BYTES))
+        entries: list[Entry] = []
+        while first + len(entries) <= self._older:
+            entries += await log.read(first + len(entries), READ_BYTES)
+        for entry in reversed(entries[: self._older + 1 - first]):
+            time_ms, changes = await _ops_of(entry)
+            for move in reversed([move for op in changes for move in _moves(op, self._gid)]):
+                if move.key in self.open:
+                    self.open[move.key].before(move, time_ms)
+            self._older, self._back_to_ms = entry.index - 1, time_ms or self._back_to_ms
+
+
+async def _ops_of(entry: Entry) -> tuple[int, list[ops.Op]]:
+    if entry.index % 32 == 0:
+        await trio.lowlevel.checkpoint()
+    return ops.decode_payload(entry.control) if entry.kind != EntryKind.MEMBERSHIP and entry.control else (0, [])
+
+
+def _time_of(entry: Entry) -> int:
+    """Its log time; 0 for an entry of consensus alone."""
+    if entry.kind != EntryKind.MEMBERSHIP and entry.control:
+        return ops.log_time_of(entry.control)
+    return next(iter(iter_records(entry.records))).store_ms if entry.record_count else 0
+
+
+class _CutHeader(Header, frozen=True, kw_only=True):
+    name: str
+    token: I64 = 0
+    groups: str = ""
+
+
+class _StoodHeader(Header, frozen=True, kw_only=True):
+    consumer_group: str
+    timestamp: I64
+    topics: str = ""
+
+
+class History(Feature):
+    """Answers for one replica group. Register it for a ready leader."""
+
+    def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
+        super().__init__(replica)
+        self._peers = peers
+        self._searches: dict[_StoodHeader, _Search] = {}
+        self._searching = trio.Lock()
+
+    # --- cuts
+
+    async def create_cut(self, request: Request) -> bytes:
+        """Code 9054. The same request again, known by its token, changes nothing."""
+        header = _CutHeader.from_ext(request.ext)
+        try:
+            names.check_name(header.name, "cut")
+        except names.BadName as error:
+            raise _refused(str(error)) from None
+        await self._peers.raise_level(ops.LEVEL_4, "cuts")
+        tables = self._intake.view.tables
+        cuts = tables.progress.of_kind(CUT)
+        if isinstance(known := cuts.get(header.name), bytes):
+            if CutRow.from_json(known).token != header.token:
+                raise _refused(f"there is a cut {header.name} already: delete it, or choose another name")
+            await self._intake.settle()
+            return request.success()
+        if len(cuts) >= CUTS_MAX:
+            raise _refused(f"{self._config.broker_name} has {CUTS_MAX} cuts, the limit: delete some")
+        ends = {key: end for info in tables.topics.all() if self._counts(info) for key, end in self._ends(info) if end}
+        if len(ends) > CUT_QUEUES_MAX:
+            raise _refused(f"{len(ends)} queues have messages here; a cut takes at most {CUT_QUEUES_MAX}")
+        row = CutRow(name=header.name, token=header.token, atMs=self._intake.log_time(), groups=header.groups.split())
+        await self._intake.apply(
+            [ops.Progress(CUT, row.name, row.to_json()), ops.Progress(ENDS, row.name, cbor2.dumps(ends))]
+        )
+        return request.success()
+
+    def _ends(self, info: TopicInfo) -> Iterator[tuple[int, int]]:
+        end = self._intake.view.next_offset
+        if isinstance(info, LogicalTopicPut):
+            for queue in info.mapping.at_home:
+                yield key_of(info.tid, queue), info.mapping.end(queue, end(info.open_key(queue)))
+            for queue, chain in info.mapping.chains.items():  # its new home may have made its cut before it came
+                if queue not in info.mapping.at_home:
+                    yield key_of(info.tid, queue), chain[-2].end if len(chain) > 1 else chain[-1].start
+        else:
+            for queue in range(max(info.read_queues, info.write_queues)):
+                yield key_of(info.tid, queue), end(key_of(info.tid, queue))
+
+    async def delete_cut(self, request: Request) -> bytes:
+        """Code 9055."""
+        name = _CutHeader.from_ext(request.ext).name
+        if self._state.settings.feature_level >= ops.LEVEL_4:
+            await self._intake.apply([ops.ProgressDel(CUT, name), ops.ProgressDel(ENDS, name)])
+        return request.success()
+
+    async def list_cuts(self, request: Request) -> bytes:
+        """Code 9056."""
+        await self._replicator.barrier()
+        rows = self._state.progress.of_kind(CUT).values()
+        return request.success(body=encode_body([CutRow.from_json(row) for row in rows if isinstance(row, bytes)]))
+
+    async def read_cut(self, request: Request) -> bytes:
+        """Code 9057: all topics there are now, with the queues that had messages before the cut."""
+        await self._replicator.barrier()
+        stored = self._state.progress.get(ENDS, _CutHeader.from_ext(request.ext).name)
+        ends = cbor2.loads(stored) if isinstance(stored, bytes) else {}
+        topics = [info.name for info in self._state.topics.all() if self._counts(info)]
+        return request.success(body=Places(offsets=self._rows(ends), topics=topics).to_json())
+
+    # --- where a consumer group stood
+
+    async def stood(self, request: Request) -> bytes:
+        """Code 9058. `more`: the search goes on when the same is asked again."""
+        header = _StoodHeader.from_ext(request.ext)
+        await self._replicator.barrier()
+        if header.timestamp > self._intake.log_time() + AHEAD_MS:
+            raise _refused("that time is yet to come")
+        if self._searching.locked():  # waiting here would take the workers of other queries
+            return request.success(body=Places(more=True).to_json())
+        async with self._searching:
+            try:
+                return request.success(body=(await self._search(header)).to_json())
+            except LookupError:
+                raise _refused(f"retention has deleted the log of that time at {self._config.broker_name}") from None
+            except (StoreError, OSError) as error:
+                raise Refused(ResponseCode.SYSTEM_ERROR, f"the log cannot be read: {error}") from None
+
+    async def _search(self, header: _StoodHeader) -> Places:
+        until = trio.current_time() + WORK_S
+        search = self._searches.pop(header, None) or await self._begin(header)
+        if search is None:
+            return Places()
+        while await search.step():
+            await trio.lowlevel.checkpoint()
+            if trio.current_time() >= until:
+                self._searches[header] = search
+                if len(self._searches) > SEARCHES_MAX:
+                    del self._searches[next(iter(self._searches))]
+                return Places(more=True)
+        if moved := self._rows({key_of(tid, 0): 0 for tid in sorted(search.remapped)}):
+            raise _refused(
+                f"the logical queues of {moved[0][0]} were changed since: name other topics, or a later time"
+            )
+        unknown = self._rows(dict.fromkeys(search.open, 0))
+        if self._store.log.first_index > 1:  # else the group had not begun to read them
+            for key in search.open:
+                if not await self._was_empty(key, header.timestamp) and (lost := self._rows({key: 0})):
+                    raise _refused(
+                        f"retention has deleted the log that would say where {header.consumer_group} stood in queue"
+                        f" {queue_of(key)} of {lost[0][0]}, if it read that then: name other topics, or a later time"
+                    )
+        rows = self._rows(search.found)
+        return Places(offsets=rows, topics=sorted({row[0] for row in (*rows, *unknown)}))
+
+    async def _begin(self, header: _StoodHeader) -> _Search | None:
+        state, wanted = self._state, set(header.topics.split())
+        group = state.groups.get(header.consumer_group)
+        tids = {info.tid for info in state.topics.all() if self._counts(info) and (not wanted or info.name in wanted)}
+        offsets: dict[int, int] = {}
+        arrived: set[int] = set()
+        for key, offset in state.offsets.of_group(group.gid).items() if group is not None else ():
+            if tid_of(key) not in tids:
+                continue
+            if isinstance(info := state.topics.by_id[tid_of(key)], LogicalTopicPut):
+                chain = info.mapping.at_home.get(queue_of(key))
+                if chain is None:
+                    continue
+                if chain[-1].generation:
+                    arrived.add(info.tid)
+            offsets[key] = offset
+        if group is None or not offsets:
+            return None
+        search = _Search(self._store.log, group.gid, offsets, state.applied_index, arrived)
+        await search.begin(header.timestamp)
+        return search
+
+    async def _was_empty(self, key: int, time_ms: int) -> bool:
+        """Whether a plain queue had never had a message at this time."""
+        if isinstance(self._state.topics.by_id.get(tid_of(key)), LogicalTopicPut):
+            return False
+        return not self._store.queues.next_offset(key) or await self._store.store_time(key, 0) > time_ms
+
+    def _counts(self, info: TopicInfo) -> bool:
+        return names.is_users_topic(info.name, self._config.cluster_name, self._config.broker_name)
+
+    def _rows(self, offsets: dict[int, int]) -> list[tuple[str, str, int, int]]:
+        """As `Places` has them, without topics that were deleted."""
+        here, topics = self._config.broker_name, self._state.topics
+        return [
+            (info.name, names.LOGICAL_GROUP if isinstance(info, LogicalTopicPut) else here, queue_of(key), offset)
+            for key, offset in offsets.items()
+            if (info := topics.by_id.get(tid_of(key))) is not None
+        ]
+
+
+def _refused(text: str) -> Refused:
+    return Refused(ResponseCode.INVALID_PARAMETER, text)

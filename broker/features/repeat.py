@@ -1,0 +1,239 @@
+"""Repeating messages: schedules in cron's notation, declared (9050), cancelled (9051) and listed (9052).
+
+A schedule is two rows of the table in which the broker's services keep their progress: what it sends when, and the time
+of its next occurrence. The leader delivers as it delivers timed messages (`DeliveryLoop`), with the following time in
+the entry of the message. So each occurrence is stored once, whoever leads next. Nothing waits in the timing wheel: a
+schedule holds no segment back from retention, and changing it needs no recall.
+
+Of the occurrences that are more than a minute late only the newest is delivered: nobody wants a night's ticks at once.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from typing import Final, NamedTuple
+from zlib import crc32
+from zoneinfo import ZoneInfo
+
+import cbor2
+import trio
+
+from broker.auth.accounts import TOPIC
+from broker.features.delay import IDLE_S, DeliveryLoop
+from broker.features.feature import Peers, ReplicaContext
+from broker.log.requests import NO_HOST, PutMessage
+from broker.metadata.ops import LEVEL_4, Op, Progress, ProgressDel, TopicPut
+from broker.metadata.tables import Tables
+from broker.metadata.topics import TopicInfo
+from broker.server.request import Refused, Request
+from trimq.message import names, properties
+from trimq.wire.body.base import encode_body
+from trimq.wire.body.topic_config import ScheduleRow
+from trimq.wire.codes import ResponseCode
+from trimq.wire.headers.base import I32, Header
+
+__all__ = ["Repeats", "occurrence", "schedules_of"]
+
+log = logging.getLogger(__name__)
+
+DEFINED: Final = "schedule"
+DUE: Final = "schedule due"
+"""Kinds of rows; the key of both is `topic id:name`."""
+LATE_MS: Final = 60_000
+SCHEDULES_MAX: Final = 1_000
+MESSAGE_BYTES_MAX: Final = 16 << 10
+"""Body and properties. They are in memory and in every snapshot."""
+CRON_MAX: Final = 256
+
+_OF_ONE_SEND: Final = (*properties.MARKS, *properties.DELAYS, b"UNIQ_KEY", b"TRAN_MSG", b"traceparent", b"tracestate")
+
+
+def occurrence(cron: str, zone: str, from_ms: int, *, back: bool = False) -> int:
+    """The first time of a schedule after this one; `back`: the last before it. Raises `Refused`."""
+    from cronsim import CronSim, CronSimError
+
+    try:
+        local = datetime.fromtimestamp(from_ms / 1000, ZoneInfo(zone))
+    except (KeyError, ValueError, OSError):
+        raise _bad(f"there is no time zone {zone[:64]!r}: names are such as UTC and Europe/Berlin") from None
+    try:
+        for time in CronSim(cron, local, reverse=back):
+            found = int(time.timestamp()) * 1000
+            # Within the hour that comes twice in autumn, a later time of day may be over already.
+            if found < from_ms if back else found > from_ms:
+                return found
+    except (CronSimError, TypeError, AssertionError) as error:
+        raise _bad(f"cron {cron!r}: {error}; the fields are [second] minute hour day month weekday") from None
+    raise _bad(f"cron {cron!r} names a day that never comes")
+
+
+class _Schedule(NamedTuple):
+    """As the log has it, a CBOR array."""
+
+    tid: int
+    name: str
+    cron: str
+    zone: str
+    body: bytes
+    properties: bytes
+    flag: int
+
+    @classmethod
+    def find(cls, tables: Tables, key: int | str) -> _Schedule | None:
+        stored = tables.progress.get(DEFINED, key)
+        return cls(*cbor2.loads(stored)) if isinstance(stored, bytes) else None
+
+    def message(self, topic: TopicInfo, due_ms: int) -> PutMessage:
+        """One occurrence. All go to one queue, so they keep their order."""
+        found = properties.parse(self.properties)
+        unique = hashlib.sha256(f"{topic.name} {self.name} {due_ms}".encode())
+        found[properties.UNIQ_KEY] = unique.hexdigest()[:32].upper()
+        found["SCHEDULE"] = self.name
+        found["SCHEDULED_FOR"] = datetime.fromtimestamp(due_ms / 1000, UTC).isoformat()
+        queue = crc32(self.name.encode()) % topic.write_queues
+        if topic.prioritised:
+            queue = min(properties.priority_of(found) or 0, topic.write_queues - 1)
+        raw = properties.format(found).encode()
+        return PutMessage(topic.name.encode(), queue, self.body, raw, self.flag, 0, due_ms, NO_HOST, 0, own=True)
+
+
+def schedules_of(tables: Tables) -> Iterator[ScheduleRow]:
+    """All schedules of a replica group, but those whose topics were deleted."""
+    for key, due in tables.progress.of_kind(DUE).items():
+        found = _Schedule.find(tables, key)
+        if found is not None and (topic := tables.topics.by_id.get(found.tid)) is not None:
+            yield ScheduleRow(topic=topic.name, name=found.name, cron=found.cron, zone=found.zone, dueMs=int(due))
+
+
+class _ScheduleHeader(Header, frozen=True, kw_only=True):
+    topic: str
+    name: str
+    cron: str = ""
+    zone: str = "UTC"
+    properties: str = ""
+    flag: I32 = 0
+
+
+class Repeats(DeliveryLoop):
+    """Keeps the schedules of one replica group, and sends their messages while this replica is its ready leader."""
+
+    def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
+        super().__init__(replica)
+        self._peers = peers
+        self._stuck: set[int | str] = set()  # membership only
+        """Schedules of which the operator was told that they send nothing."""
+
+    # --- requests
+
+    async def declare(self, request: Request) -> bytes:
+        """Code 9050: make a schedule or replace it. While its times stay the same, so does its next occurrence."""
+        header, body = _ScheduleHeader.from_ext(request.ext), bytes(request.command.body)
+        raw = properties.without(header.properties.encode(errors="replace"), *_OF_ONE_SEND)
+        self._check(header, len(body) + len(raw))
+        await self._peers.raise_level(LEVEL_4, "repeating messages")
+        tables, tid = self._intake.view.tables, self._topic(header.topic).tid
+        key = f"{tid}:{header.name}"
+        known = _Schedule.find(tables, key)
+        if known is None and len(tables.progress.of_kind(DUE)) >= SCHEDULES_MAX:
+            raise _bad(f"{self._config.broker_name} has {SCHEDULES_MAX} schedules, the limit: cancel some")
+        wanted = _Schedule(tid, header.name, header.cron, header.zone, body, raw, header.flag)
+        ops = [Progress(DEFINED, key, cbor2.dumps(list(wanted)))]
+        if known is None or (known.cron, known.zone) != (wanted.cron, wanted.zone):
+            ops.append(Progress(DUE, key, occurrence(wanted.cron, wanted.zone, self._intake.log_time())))
+        await self._intake.apply(ops)
+        self._wake.set()
+        return request.success()
+
+    def _check(self, header: _ScheduleHeader, size: int) -> None:
+        if not self._config.timers:
+            raise _bad(f"the broker {self._config.broker_name} takes no timed messages (timerWheelEnable)")
+        try:
+            names.check_name(header.name, "schedule")
+        except names.BadName as error:
+            raise _bad(str(error)) from None
+        most = min(MESSAGE_BYTES_MAX, self._config.max_message_bytes)
+        if size > most:
+            raise _bad(f"a repeating message has at most {most} bytes with its properties, not {size}")
+        if len(header.cron) + len(header.zone) > CRON_MAX:
+            raise _bad(f"a cron expression and its time zone have at most {CRON_MAX} characters")
+        occurrence(header.cron, header.zone, self._clock.wall_ms())
+        self._topic(header.topic)
+
+    def _topic(self, name: str) -> TopicInfo:
+        """Raises `Refused` unless it takes messages now."""
+        info, config = self._intake.view.topic(name.encode()), self._config
+        if info is None:
+            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"there is no topic {name} here: create it first")
+        if type(info) is not TopicPut:
+            raise _bad(f"{name} is compacted or has logical queues: repeating messages need a plain topic")
+        if not names.is_users_topic(name, config.cluster_name, config.broker_name):
+            raise _bad(f"topic {name} belongs to the system: send to another one")
+        if not (config.permission & info.perm & 2 and info.write_queues) or self._store.closed_to_producers:
+            raise _bad(f"topic {name} is read only at {config.broker_name}, or the disk is nearly full")
+        return info
+
+    async def cancel(self, request: Request) -> bytes:
+        """Code 9051. No occurrence is stored after the answer."""
+        header = _ScheduleHeader.from_ext(request.ext)
+        topic = self._intake.view.topic(header.topic.encode())
+        if topic is not None and self._state.settings.feature_level >= LEVEL_4:
+            await self._intake.apply(_ending(f"{topic.tid}:{header.name}"))
+        return request.success()
+
+    async def list_all(self, request: Request) -> bytes:
+        """Code 9052: the schedules of one topic, or of all that the account sees."""
+        await self._replicator.barrier()
+        wanted = request.ext.get("topic", "")
+        rows = [row for row in schedules_of(self._state.tables) if wanted in ("", row.topic)]
+        return request.success(body=encode_body([row for row in rows if self._access.sees(request, TOPIC, row.topic)]))
+
+    # --- the loop
+
+    def _begin(self, topic: TopicInfo) -> None:
+        self._stuck.clear()
+
+    async def _deliver_due(self) -> float:
+        tables, soonest = self._intake.view.tables, self._clock.wall_ms() + int(IDLE_S * 1000)
+        for key, due in tables.progress.of_kind(DUE).items():
+            if int(str(key).partition(":")[0]) not in tables.topics.by_id:
+                self._put([], _ending(key))
+            elif int(due) > self._clock.wall_ms():
+                soonest = min(soonest, int(due))
+            else:
+                await trio.lowlevel.checkpoint()
+                await self._replicator.room()
+                try:
+                    soonest = min(soonest, self._deliver(key))
+                    self._stuck.discard(key)
+                except Refused as error:
+                    if key not in self._stuck:
+                        self._stuck.add(key)
+                        log.warning("a repeating message is held back", extra={"schedule": key, "error": str(error)})
+        return (soonest - self._clock.wall_ms()) / 1000
+
+    def _deliver(self, key: int | str) -> int:
+        """Store one occurrence, if it is still due; when to look again. Raises `Refused`."""
+        tables, now = self._intake.view.tables, self._clock.wall_ms()
+        schedule, due = _Schedule.find(tables, key), int(tables.progress.get(DUE, key) or 0)
+        if schedule is None or due > now or schedule.tid not in tables.topics.by_id:
+            return now
+        topic = self._topic(tables.topics.by_id[schedule.tid].name)
+        if due < now - LATE_MS:
+            log.warning("a repeating message is late", extra={"schedule": key, "seconds": (now - due) // 1000})
+            due = max(due, occurrence(schedule.cron, schedule.zone, now - LATE_MS, back=True))
+        following = occurrence(schedule.cron, schedule.zone, due)
+        if not self._put([schedule.message(topic, due)], [Progress(DUE, key, following)]):
+            return now
+        self._counters.timers_delivered += 1
+        return following
+
+
+def _ending(key: int | str) -> list[Op]:
+    return [ProgressDel(DEFINED, key), ProgressDel(DUE, key)]
+
+
+def _bad(text: str) -> Refused:
+    return Refused(ResponseCode.INVALID_PARAMETER, text)

@@ -1,0 +1,181 @@
+"""Cuts, where a consumer group stood, and replays from both."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+import pytest
+import trio
+
+from broker.features import history
+from broker.metadata.ops import key_of
+from broker.store.retention import RetentionConfig
+from tests.broker.pop_user import PopUser
+from tests.broker.support import open_local
+from tests.broker.test_logical_queues import A, B, Q, Site, run
+from tests.broker.test_repeat import CALM
+from trimq import Message, Queue
+from trimq.client.model import from_ms
+from trimq.client.requests import BrokerApi
+from trimq.errors import BadRequest
+from trimq.sim import Simulation, simulate
+from trimq.sim.cluster import SimClock
+from trimq.wire.body.topic_config import Places
+from trimq.wire.codes import RequestCode as Code
+from trimq.wire.command import Command
+
+
+async def moment() -> datetime:
+    """A time at which nothing happens."""
+    await trio.sleep(0.1)
+    now = from_ms(SimClock().wall_ms())
+    await trio.sleep(0.1)
+    return now
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("resets", [False, True])
+@pytest.mark.parametrize("way", ["commit", "pop", "ordered pop"])
+async def test_the_log_gives_what_the_table_said_at_every_time(way, resets, autojump_clock, monkeypatch) -> None:
+    monkeypatch.setattr(history, "READ_BYTES", 2_000)
+    monkeypatch.setattr(history, "WORK_S", 0)
+    rng = random.Random(f"{way} {resets}")
+    async with open_local() as (replica, user, _world):
+        for number in range(60):
+            await user.send("T", b"x", queue=number % 2)
+        popper, held, said = PopUser(user, "g", "T"), [], {}
+        for _ in range(50):
+            dice, place = rng.random(), {"topic": "T", "queueId": str(rng.randrange(2))}
+            offset = str(rng.randrange(30))
+            if resets and dice < 0.1:
+                reset = {**place, "group": "g", "timestamp": "0", "isForce": "true", "offset": offset}
+                await user.ask(Code.INVOKE_BROKER_TO_RESET_OFFSET, reset)
+                held.clear()
+            elif way == "commit":
+                await user.ask(Code.UPDATE_CONSUMER_OFFSET, {**place, "consumerGroup": "g", "commitOffset": offset})
+            elif dice < 0.35 or not held:
+                held += await popper.pop(2, invisible_ms=1_000, order=way != "pop")
+            elif dice < 0.45:
+                await popper.hide(held.pop(), 500)
+            else:
+                await popper.ack(held.pop(rng.randrange(len(held))))
+            await trio.sleep(0.0503)
+            state = replica.state
+            if (group := state.groups.get("g")) is not None:
+                found = {n: state.offsets.get(group.gid, key_of(state.topics.get(b"T").tid, n)) for n in range(4)}
+                said[replica.store.clock.wall_ms()] = {n: at for n, at in found.items() if at is not None}
+            await trio.sleep(0.02)
+        assert len({str(each) for each in said.values()}) > 5
+        for time_ms, offsets in said.items():
+            ext = {"consumerGroup": "g", "timestamp": str(time_ms)}
+            while (places := Places.from_json((await user.ask(Code.QUERY_PAST_OFFSETS, ext)).body)).more:
+                pass
+            assert {queue: offset for _, _, queue, offset in places.offsets} == offsets
+
+
+@simulate(seeds=1, settings=CALM(groups=2))
+async def test_a_cut_under_load_divides_no_atomic_send_and_outlives_its_leader(sim: Simulation) -> None:
+    async with sim.client() as mq, mq.producer() as producer:
+        await trio.sleep(1)
+        for topic in "ab":
+            await mq.admin.create_topic(topic, queues=2)
+
+        async def send(first: int) -> None:
+            for n in range(first, first + 40):
+                await producer.send_atomic([Message(topic=t, body=b"%d" % n, order_key=str(n)) for t in "ab"])
+
+        async with trio.open_nursery() as nursery:
+            for first in (0, 40, 80):
+                nursery.start_soon(send, first)
+            cut = await mq.admin.create_cut("noon")
+        await mq.send("later", b"new")
+        await sim.leader(A).kill(power=True)
+        assert await mq.admin.cuts() == [cut]
+        offsets = await mq.admin.cut_offsets("noon")
+        assert 0 < sum(offsets.values()) < 240
+        for _ in range(2):
+            await mq.admin.replay("again", offsets)
+        began, got = await moment(), Counter()
+        async with mq.subscribe(["a", "b", "later"], group="again") as consumer:
+            for _ in range(241 - sum(offsets.values())):
+                async with await anext(consumer) as message:
+                    assert message.offset >= offsets[message.queue]
+                    got[message.body] += 1
+        assert (got.pop(b"new"), set(got.values())) == (1, {2})
+
+        await sim.heal()
+        await trio.sleep(3)
+        await sim.leader(B).kill()
+        assert await mq.admin.offsets_at("again", began) == offsets
+        with pytest.raises(BadRequest, match="name a new group"):
+            await mq.admin.replay("again", offsets)
+        with pytest.raises(BadRequest, match="already"):
+            await mq.admin.create_cut("noon")
+        await mq.instance.call(B, Command(code=Code.DELETE_CUT, ext={"name": "noon"}))
+        with pytest.raises(BadRequest, match="lacks broker-b"):
+            await mq.admin.cut_offsets("noon")
+        assert await mq.admin.delete_cut("noon")
+        with pytest.raises(BadRequest, match="no cut noon"):
+            await mq.admin.cut_offsets("noon")
+
+
+@simulate(seeds=1, settings=CALM(nodes=1))
+async def test_what_retention_took_is_refused(sim: Simulation) -> None:
+    async with sim.client() as mq:
+        await trio.sleep(1)
+        api, store = BrokerApi(mq.instance), sim.replica(sim.nodes[0], A).store
+        idle, busy, young = (Queue(name, A, 0) for name in ("idle", "busy", "young"))
+        for queue in (idle, busy, young):
+            await mq.admin.create_topic(queue.topic, queues=1)
+        for queue in (idle, busy):
+            await mq.send(queue.topic, b"x")
+            await api.commit("g", queue, 1)
+        await mq.admin.create_cut("old")
+        old = await moment()
+        for _ in range(10):
+            await mq.send("busy", sim.rng.randbytes(100_000))
+            await store.snapshot()
+        store.config = replace(store.config, retention=RetentionConfig(reserved_ms=1))
+        assert await store.retain(any_hour=True)
+        recent = await moment()
+        await mq.send("young", b"x")
+        await api.commit("g", young, 1)
+        assert await mq.admin.offsets_at("g", recent) == {idle: 1, busy: 1, young: 0}
+        await api.commit("g", busy, 11)
+        assert await mq.admin.offsets_at("g", recent, "idle") == {idle: 1}
+        for group, at, said in (
+            ("g", old, "deleted the log of that time"),
+            ("g", recent, "where g stood in queue 0 of busy"),
+            ("g", recent + timedelta(hours=1), "yet to come"),
+            ("nobody", recent, "had no offsets"),
+        ):
+            with pytest.raises(BadRequest, match=said):
+                await mq.admin.offsets_at(group, at)
+        with pytest.raises(BadRequest, match="messages of busy@broker-a:0 that the replay needs are deleted"):
+            await mq.admin.replay("again", await mq.admin.cut_offsets("old"))
+        assert not (await mq.admin.lag("again")).queues
+
+
+def test_logical_queues_that_move() -> None:
+    async def test(site: Site) -> None:
+        admin = site.mq.admin
+        await site.send(range(3))
+        await site.api.commit("g", Q, 2)
+        await admin.create_cut("before")
+        before = await moment()
+        await site.place(B)
+        await site.send(range(2))
+        await admin.create_cut("after")
+        after = await moment()
+        await site.api.commit("g", Q, 5)
+        assert [await admin.cut_offsets(name) for name in ("before", "after")] == [{Q: 3}, {Q: 5}]
+        await admin.replay("again", await admin.offsets_at("g", after))
+        async with site.mq.subscribe("T", group="again") as consumer:
+            assert [(await anext(consumer)).offset for _ in range(3)] == [2, 3, 4]
+        with pytest.raises(BadRequest, match="logical queues of T were changed"):
+            await admin.offsets_at("g", before)
+
+    run(test)
