@@ -23,6 +23,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Never
 
 import cbor2
+from msgspec.structs import astuple
 
 from raft.core.log import check_chain
 from raft.core.messages import AppendReply, AppendRequest, Beat, BeatReply, CampaignNow, Message, VoteReply, VoteRequest
@@ -220,8 +221,8 @@ def take_entry_id(fields: Sequence[Any], at: int) -> EntryId:
 def encode_message(message: Message) -> list[Any]:
     """The fields of a message; the entries of an append request are not among them (they are the body)."""
     match message:
-        case AppendRequest(term=term, prev=prev, last=last, commit=commit, echo=echo):
-            return [APPEND_REQUEST, term, *entry_id_fields(prev), *entry_id_fields(last), commit, echo]
+        case AppendRequest() as m:
+            return [APPEND_REQUEST, m.term, *astuple(m.prev), *astuple(m.last), m.commit, m.echo]
         case AppendReply() as m:
             return [
                 APPEND_REPLY, m.term, m.match, m.rejected, m.hint_index, m.hint_term, m.first_index,
@@ -261,14 +262,7 @@ def _append_reply(f: Sequence[Any], sender: NodeId, to: NodeId) -> Message:
 
 
 def _beat(f: Sequence[Any], sender: NodeId, to: NodeId) -> Message:
-    return Beat(
-        term=take_int(f[1]),
-        sender=sender,
-        to=to,
-        commit=take_int(f[2]),
-        round=take_int(f[3]),
-        echo=take_int(f[4]),
-    )
+    return Beat(take_ints(f)[1], sender, to, commit=f[2], round=f[3], echo=f[4])
 
 
 def _beat_reply(f: Sequence[Any], sender: NodeId, to: NodeId) -> Message:

@@ -36,6 +36,7 @@ from functools import partial
 from typing import Any, Protocol
 
 import trio
+from msgspec import Struct
 
 from raft.codec import FRAME_MAX_BYTES, CodecError, FrameReader, encode_frame, split_frame
 from raft.env import BROKEN, Network, Prompt, Signal, Stream
@@ -90,8 +91,7 @@ PROBE_PAUSES_S = (0.005, 0.01, 0.02, 0.05, 0.1)
 """Before each look of a node that does not dial the peer itself."""
 
 
-@dataclass(frozen=True, slots=True, order=True)
-class Address:
+class Address(Struct, frozen=True, order=True):
     """Where a node listens for its peers."""
 
     host: str

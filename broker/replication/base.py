@@ -23,6 +23,8 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
+from msgspec import Struct
+
 if TYPE_CHECKING:
     from broker.store.entry import Entry, EntryId
 
@@ -120,8 +122,7 @@ class Shortfall(enum.Enum):
     SLAVE_NOT_AVAILABLE = "slave_not_available"
 
 
-@dataclass(frozen=True, slots=True)
-class Outcome:
+class Outcome(Struct, frozen=True, gc=False):
     """A verdict with what a client needs to go on."""
 
     verdict: EntryFate

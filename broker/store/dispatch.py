@@ -19,12 +19,12 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final, Protocol
 from zlib import crc32
 
 import trio
+from msgspec import Struct
 
 from broker.store.commit_log import CommitLog
 from broker.store.entry import CONTROL, Entry, EntryKind
@@ -58,8 +58,7 @@ REPAIR_POLL_S: Final = 0.1
 """How often to look whether damage has been repaired."""
 
 
-@dataclass(frozen=True, slots=True)
-class Columns:
+class Columns(Struct, frozen=True, gc=False):
     """What the indexes and the tables take from the records of one entry, in the order of the log."""
 
     topics: list[bytes]

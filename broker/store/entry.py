@@ -32,10 +32,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final
 
+from msgspec import Struct
 from zlib_ng.zlib_ng import crc32  # by the processor's own instructions: every node sums every byte
 
 from broker.store.errors import EntryDamaged
@@ -95,8 +95,7 @@ class EntryKind(IntEnum):
     FILLER = 5
 
 
-@dataclass(frozen=True, slots=True)
-class EntryId:
+class EntryId(Struct, frozen=True, gc=False):
     """Names one entry and, through the chained CRC, the whole prefix that ends with it."""
 
     index: int
@@ -111,8 +110,7 @@ START: Final = EntryId(0, 0, 0, 0)
 """What stands before the first entry."""
 
 
-@dataclass(frozen=True, slots=True)
-class EntryHeader:
+class EntryHeader(Struct, frozen=True, gc=False):
     """A checked header whose body has not been looked at."""
 
     index: int
@@ -147,9 +145,8 @@ class EntryHeader:
         return EntryId(self.index, self.term, self.crc, self.end)
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
-    """A complete, checked entry and its bytes."""
+class Entry(Struct, gc=False, eq=False):
+    """A complete, checked entry and its bytes. Never changed."""
 
     index: int
     term: int
@@ -165,7 +162,15 @@ class Entry:
     body_length: int
     data: bytes
     """Header and body; of a filler the header alone."""
-    _records_length: int = field(default=-1, repr=False, compare=False)
+    end: int
+    """First position after the entry."""
+    _records_length: int = -1
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Entry) and self.data == other.data
+
+    def __hash__(self) -> int:
+        return self.crc
 
     @property
     def size(self) -> int:
@@ -173,21 +178,15 @@ class Entry:
         return HEADER_BYTES + self.body_length
 
     @property
-    def end(self) -> int:
-        """First position after the entry."""
-        return self.position + HEADER_BYTES + self.body_length
-
-    @property
     def id(self) -> EntryId:
-        return EntryId(self.index, self.term, self.crc, self.position + HEADER_BYTES + self.body_length)
+        return EntryId(self.index, self.term, self.crc, self.end)
 
     @property
     def records_length(self) -> int:
         """Bytes of the records, which stand first in the body. Raises `EntryDamaged` when they do not add up."""
         known = self._records_length
         if known < 0:
-            known = _walk_records(self)
-            object.__setattr__(self, "_records_length", known)
+            known = self._records_length = _walk_records(self)
         return known
 
     @property
@@ -254,7 +253,7 @@ def seal_entry(
     crc = crc32(head)
     return Entry(
         index, term, int(kind), flags, record_count, position, commit_hint, lineage, prev.crc, body_crc, crc, length,
-        b"".join((head, _U32.pack(crc), body)), length - len(control),
+        b"".join((head, _U32.pack(crc), body)), position + HEADER_BYTES + length, length - len(control),
     )  # fmt: skip
 
 
@@ -270,7 +269,7 @@ def seal_filler(*, prev: EntryId, term: int, lineage: int, commit_hint: int, seg
     crc = crc32(head)
     return Entry(
         prev.index + 1, term, int(EntryKind.FILLER), GAP, 0, prev.end, commit_hint, lineage, prev.crc, 0, crc, length,
-        head + _U32.pack(crc), 0,
+        head + _U32.pack(crc), prev.end + rest, 0,
     )  # fmt: skip
 
 
@@ -317,7 +316,7 @@ def parse_entry(buf: bytes | bytearray | memoryview, at: int = 0, *, position: i
         raise EntryDamaged("body checksum", position=h.position, index=h.index)
     return Entry(
         h.index, h.term, h.kind, h.flags, h.record_count, h.position, h.commit_hint, h.lineage, h.prev_crc,
-        h.body_crc, h.crc, h.body_length, data,
+        h.body_crc, h.crc, h.body_length, data, h.end,
     )  # fmt: skip
 
 

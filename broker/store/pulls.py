@@ -16,6 +16,8 @@ from collections.abc import Container
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from msgspec import Struct
+
 from broker.store.commit_log import CommitLog
 from broker.store.errors import EntryDamaged
 from broker.store.queue_index import UNIT_WORDS, Block, QueueIndex
@@ -49,8 +51,7 @@ class PropertyTest(Protocol):
     def __call__(self, raw: bytes, /) -> bool: ...
 
 
-@dataclass(frozen=True, slots=True)
-class Found:
+class Found(Struct, frozen=True, gc=False):
     """What a read gave: `parts` joined are `count` whole records."""
 
     next_offset: int

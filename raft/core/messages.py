@@ -20,6 +20,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
+from msgspec import Struct
+
 from raft.core.types import EntryId, EntryLike, HardState, Health, Membership, NodeId, Role
 
 __all__ = [
@@ -41,8 +43,7 @@ __all__ = [
 ]
 
 
-@dataclass(frozen=True, slots=True)
-class VoteRequest:
+class VoteRequest(Struct, frozen=True, gc=False):
     """Ask for a vote, or with `pre` whether one would be given (no state changes on either side)."""
 
     term: int
@@ -60,8 +61,7 @@ class VoteRequest:
     """Not Raft's (`Rules.resumes`): of the term of its last entry nothing counts that the sender's log lacks."""
 
 
-@dataclass(frozen=True, slots=True)
-class VoteReply:
+class VoteReply(Struct, frozen=True, gc=False):
     """A grant (durable before it leaves, unless `pre`) or a refusal."""
 
     term: int
@@ -75,8 +75,7 @@ class VoteReply:
     """Refused only because a leader was heard from: worth asking again soon."""
 
 
-@dataclass(frozen=True, slots=True)
-class AppendRequest:
+class AppendRequest(Struct, frozen=True, gc=False):
     """The leader's entries (prev.index, last.index], possibly none.
 
     On the way out `entries` is empty: the driver fills in the range, what is not yet durable from `RaftCore.pending`,
@@ -96,8 +95,7 @@ class AppendRequest:
     entries: Sequence[EntryLike] = ()
 
 
-@dataclass(frozen=True, slots=True)
-class AppendReply:
+class AppendReply(Struct, frozen=True, gc=False):
     """To an append: the verified, durable prefix; or a rejection with a hint where to look next."""
 
     term: int
@@ -119,8 +117,7 @@ class AppendReply:
     """`HardState.starts` of the sender: what an earlier life of it said is ignored."""
 
 
-@dataclass(frozen=True, slots=True)
-class Beat:
+class Beat(Struct, frozen=True, gc=False):
     """A leader's heartbeat. It never waits for a disk or for bulk data."""
 
     term: int
@@ -133,8 +130,7 @@ class Beat:
     echo: int
 
 
-@dataclass(frozen=True, slots=True)
-class BeatReply:
+class BeatReply(Struct, frozen=True, gc=False):
     term: int
     sender: NodeId
     to: NodeId
@@ -143,8 +139,7 @@ class BeatReply:
     incarnation: int
 
 
-@dataclass(frozen=True, slots=True)
-class CampaignNow:
+class CampaignNow(Struct, frozen=True, gc=False):
     """Transfer: the leader asks this caught-up voter to campaign at once, without pre-vote."""
 
     term: int
@@ -227,8 +222,7 @@ class TransferEnd:
     reason: str
 
 
-@dataclass(slots=True)
-class Ready:
+class Ready(Struct):
     """Everything to do after one turn."""
 
     send: Sequence[Message] = ()

@@ -20,6 +20,8 @@ from dataclasses import dataclass, field
 from enum import Enum, IntEnum
 from typing import Protocol
 
+from msgspec import Struct
+
 __all__ = [
     "KIND_MEMBERSHIP",
     "KIND_NOOP",
@@ -147,8 +149,7 @@ class EntryLike(EntryIdLike, Protocol):
         ...
 
 
-@dataclass(frozen=True, slots=True)
-class EntryId:
+class EntryId(Struct, frozen=True, gc=False):
     """The core's own `EntryIdLike`. `ZERO` stands before the first entry of every log."""
 
     index: int

@@ -11,6 +11,8 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
+from msgspec import structs
+
 from raft.core import (
     AppendRequest,
     EntryLike,
@@ -207,7 +209,7 @@ class Cluster:
         entries = [*replica.disk.read(first, last - len(newest)), *newest]
         if not entries or entries[-1].index != last or entries[-1].crc != message.last.crc:
             return None
-        return replace(message, entries=tuple(entries))
+        return structs.replace(message, entries=tuple(entries))
 
     # -- moving it --------------------------------------------------------------------------------------------------
 

@@ -6,7 +6,7 @@ one: the oracle has to see it from outside.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from msgspec import structs
 
 from raft.core import (
     AppendReply,
@@ -122,7 +122,7 @@ class MatchOffByOne(RaftCore):
 
     def _on_append_reply(self, reply: AppendReply, peer: Progress) -> bool:
         if reply.rejected < 0 and reply.match < self.log.last.index:
-            reply = replace(reply, match=reply.match + 1)
+            reply = structs.replace(reply, match=reply.match + 1)
         return super()._on_append_reply(reply, peer)
 
 

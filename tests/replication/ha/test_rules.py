@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import cast
 
 import pytest
+from msgspec import structs
 
 from broker.replication.master_slave.rules import GroupRules, grants_needed, next_epoch, reached_by
 from broker.replication.membership import GroupDetail
@@ -184,11 +185,15 @@ def test_a_slave_gives_up_what_only_the_masters_own_epoch_has() -> None:
     ask = VoteRequest(512, "n0", "n1", EntryId(17, 256, 0, 0), 1, pre=False, resumes=True)
     slave = View(membership("sync"), id="n1", role=Role.FOLLOWER)
     assert rules().yields_tail(slave.core, ask)
-    assert not rules().yields_tail(slave.core, replace(ask, resumes=False))
-    assert not rules().yields_tail(slave.core, replace(ask, sender="n2")), "not the master that the log names"
-    assert not rules().yields_tail(slave.core, replace(ask, last=EntryId(17, 254, 0, 0))), "an older epoch's end"
+    assert not rules().yields_tail(slave.core, structs.replace(ask, resumes=False))
+    assert not rules().yields_tail(slave.core, structs.replace(ask, sender="n2")), "not the master that the log names"
+    assert not rules().yields_tail(slave.core, structs.replace(ask, last=EntryId(17, 254, 0, 0))), (
+        "an older epoch's end"
+    )
     promoted = replace(slave, last=EntryId(20, 257, 0, 0))
-    assert not rules().yields_tail(promoted.core, replace(ask, last=EntryId(17, 257, 0, 0))), "n1's epoch, not n0's"
+    assert not rules().yields_tail(promoted.core, structs.replace(ask, last=EntryId(17, 257, 0, 0))), (
+        "n1's epoch, not n0's"
+    )
     moving = replace(slave, before=membership("raft"), index=11)
     assert not rules().yields_tail(moving.core, ask)
 
