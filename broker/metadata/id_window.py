@@ -14,7 +14,7 @@ replica.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any
 
@@ -24,14 +24,7 @@ if TYPE_CHECKING:
     from broker.store.dispatch import Columns
     from trimq.message.record import Buffer
 
-try:
-    from trimq.message._fast import enter_ids
-except ImportError:  # installed without a compiler
-    _fast_enter = None
-else:
-    _fast_enter = enter_ids
-
-__all__ = ["COUNT_MAX", "PERIOD_MS", "IdWindow", "enter_carefully", "id_key"]
+__all__ = ["COUNT_MAX", "PERIOD_MS", "IdTable", "IdWindow", "PlainIdTable", "id_key"]
 
 PERIOD_MS = 30_000
 COUNT_MAX = 131_072
@@ -45,13 +38,27 @@ def id_key(topic: bytes, uniq_key: bytes, reconsume_times: int) -> int:
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "big")
 
 
-def enter_carefully(fresh: dict[int, int], found: Columns, covered: Buffer) -> None:
-    """What `enter_ids` does where it is not compiled."""
-    for topic, uniq, again, position, mark in zip(
-        found.topics, found.uniques, found.reconsumes, found.positions, covered, strict=True
-    ):
-        if uniq and not mark:
-            fresh[id_key(topic, uniq, again)] = position
+class PlainIdTable(dict[int, int]):
+    """One generation: id key → position, in the order of arrival. The twin of the compiled `IdTable`."""
+
+    def has_any(self, keys: Collection[int | None]) -> bool:
+        return not self.keys().isdisjoint(keys)
+
+    def columns(self) -> tuple[array[int], array[int]]:
+        return array("Q", self), array("Q", self.values())
+
+    def enter_all(self, found: Columns, covered: Buffer, key_of: Callable[[bytes, bytes, int], int]) -> None:
+        for topic, uniq, again, position, mark in zip(
+            found.topics, found.uniques, found.reconsumes, found.positions, covered, strict=True
+        ):
+            if uniq and not mark:
+                self[key_of(topic, uniq, again)] = position
+
+
+try:
+    from trimq.message._fast import IdTable
+except ImportError:  # installed without a compiler
+    IdTable = PlainIdTable
 
 
 class IdWindow:
@@ -64,8 +71,8 @@ class IdWindow:
         self.enabled = period_ms > 0
         """0 turns the window off: nothing is entered or found."""
         self._count_max = count_max
-        self._fresh: dict[int, int] = {}
-        self._old: dict[int, int] = {}
+        self._fresh: PlainIdTable = IdTable()
+        self._old: PlainIdTable = IdTable()
         self._turned_ms = 0
         """When the fresh generation began; pauses move it."""
         self._newest_ms = 0
@@ -80,7 +87,7 @@ class IdWindow:
         return self._old.get(key) if found is None else found
 
     def has_any(self, keys: Collection[int | None]) -> bool:
-        return not (self._fresh.keys().isdisjoint(keys) and self._old.keys().isdisjoint(keys))
+        return self._fresh.has_any(keys) or self._old.has_any(keys)
 
     def turn(self, log_time_ms: int) -> None:
         """Called with the log time of each entry before its ids are entered."""
@@ -88,7 +95,7 @@ class IdWindow:
         self._newest_ms = log_time_ms
         if log_time_ms - self._turned_ms < self._period_ms and len(self._fresh) < self._count_max:
             return
-        self._old, self._fresh = self._fresh, {}
+        self._old, self._fresh = self._fresh, IdTable()
         self._turned_ms = log_time_ms
 
     def enter(self, key: int, position: int) -> None:
@@ -97,31 +104,28 @@ class IdWindow:
 
     def enter_all(self, found: Columns, covered: Buffer) -> None:
         """Enter an entry's records that have an id and no mark in `covered`, which has one byte each."""
-        if _fast_enter is None:
-            enter_carefully(self._fresh, found, covered)
-            return
-        _fast_enter(self._fresh, found.topics, found.uniques, found.reconsumes, found.positions, covered, id_key)
+        self._fresh.enter_all(found, covered, id_key)
 
     def flat(self) -> dict[str, Any]:
         return {
-            "fresh": dict(self._fresh),
-            "old": dict(self._old),
+            "fresh": self._fresh.columns(),
+            "old": self._old.columns(),
             "turned": self._turned_ms,
             "newest": self._newest_ms,
         }
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
-        generations = [(name, flat[name]) for name in ("fresh", "old")]
         return {
             "turned": flat["turned"],
             "newest": flat["newest"],
-            **{name: [pack_column(array("Q", each)) for each in (ids, ids.values())] for name, ids in generations},
+            **{name: [pack_column(column) for column in flat[name]] for name in ("fresh", "old")},
         }
 
     def restore(self, data: Mapping[str, Any]) -> None:
         self._turned_ms = data["turned"]
         self._newest_ms = data.get("newest", self._turned_ms)  # not in snapshots of earlier versions
-        self._fresh, self._old = (
-            dict(zip(*(unpack_column("Q", column) for column in data[name]), strict=True)) for name in ("fresh", "old")
-        )
+        self._fresh, self._old = IdTable(), IdTable()
+        for table, name in ((self._fresh, "fresh"), (self._old, "old")):
+            for key, position in zip(*(unpack_column("Q", column) for column in data[name]), strict=True):
+                table[key] = position

@@ -26,7 +26,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
+from functools import partial
 from itertools import accumulate
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -62,7 +62,6 @@ _HEAD = struct.Struct(">IIIQQII")
 """Magic, version, lineage, first and last entry index, number of queues, CRC of the directory."""
 _U32 = struct.Struct(">I")
 _ROW_BYTES: Final = 8 + 8 + 4 + 4 + 4
-_CHUNK_UNITS: Final = 256
 _ROW_UNITS: Final = 4096
 """A longer run takes several rows, so that reading a few units never means reading, and checking, millions."""
 
@@ -104,31 +103,20 @@ class IndexFile:
     """Opening it reads so many bytes of its beginning and of its end."""
 
 
-@lru_cache(maxsize=512)
-def _units(count: int) -> struct.Struct:
-    return struct.Struct(">" + "qiq" * count)
-
-
 def pack_units(words: array[int]) -> bytes:
-    """Units as they lie on the disk."""
-    count = len(words) // UNIT_WORDS
-    if count <= _CHUNK_UNITS:
-        return _units(count).pack(*words)
-    step = _CHUNK_UNITS * UNIT_WORDS
-    return b"".join(
-        _units(len(piece) // UNIT_WORDS).pack(*piece)
-        for piece in (words[at : at + step] for at in range(0, len(words), step))
-    )
+    """Units as they lie on the disk: position, size and tag code in 8, 4 and 8 bytes."""
+    halves = array("I", pack_column(words))
+    del halves[2::6]  # the upper half of each size
+    return halves.tobytes()
 
 
 def unpack_units(data: bytes) -> array[int]:
     """The three words of each unit."""
-    words = array("q")
-    step = _CHUNK_UNITS * UNIT_BYTES
-    for at in range(0, len(data), step):
-        piece = data[at : at + step]
-        words.extend(_units(len(piece) // UNIT_BYTES).unpack(piece))
-    return words
+    stored = array("I", data)
+    halves = array("I", bytes(len(data) // 5 * 6))
+    for source, target in enumerate((0, 1, 3, 4, 5)):
+        halves[target::6] = stored[source::5]
+    return unpack_column("q", halves.tobytes())
 
 
 def pack_segment(runs: Sequence[Run], *, lineage: int, first: int, last: int) -> list[bytes]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from zlib import crc32
 
 import pytest
@@ -9,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import astuple
 
-from broker.metadata.id_window import IdWindow, enter_carefully, id_key
+from broker.metadata.id_window import IdTable, IdWindow, PlainIdTable, id_key
 from broker.store import dispatch as columns
 from broker.store.dispatch import COMPILED, Columns, columns_of, walk_carefully
 from broker.store.key_index import TIMER_TOPIC, key_seed
@@ -114,10 +115,10 @@ def test_the_compiled_loop_enters_the_same_ids(data: bytes, draw: st.DataObject)
     found = walk_carefully(data, TOPICS.__getitem__)
     count = len(found.topics)
     covered = bytes(draw.draw(st.lists(st.integers(0, 1), min_size=count, max_size=count)))
-    window, careful = IdWindow(), dict[int, int]()
+    window, careful = IdWindow(), PlainIdTable()
     window.enter_all(found, covered)
-    enter_carefully(careful, found, covered)
-    assert window.flat()["fresh"] == careful
+    careful.enter_all(found, covered, id_key)
+    assert window.flat()["fresh"] == careful.columns()
     assert all(
         window.get(id_key(topic, uniq, again)) is not None
         for topic, uniq, again, mark in zip(found.topics, found.uniques, found.reconsumes, covered, strict=True)
@@ -175,3 +176,16 @@ def test_a_record_at_a_place_that_no_log_has_is_refused_by_both_walks(wrong: dic
     for walk in (columns_of, walk_carefully):
         with pytest.raises(RecordError, match="no log has"):
             walk(record() + record(**wrong), TOPICS.__getitem__)
+
+
+@needs_compiled
+def test_the_compiled_table_of_ids_equals_a_dictionary_while_it_grows() -> None:
+    rng = random.Random(1)
+    keys = [0, (1 << 64) - 1, *(rng.getrandbits(64) for _ in range(30_000))]
+    table, plain = IdTable(), PlainIdTable()
+    for position, key in enumerate([*keys[:2], *rng.choices(keys, k=40_000)]):
+        assert table.get(key) == plain.get(key)
+        assert table.has_any([None, key]) == plain.has_any([None, key])
+        table[key] = plain[key] = position
+    assert len(table) == len(plain)
+    assert table.columns() == plain.columns()

@@ -15,16 +15,8 @@ def walk(
 ) -> tuple[Any, ...] | None:
     """The fields of `Columns`, or None when the careful walk has to say what is there."""
 
-def enter_ids(
-    fresh: dict[int, int],
-    topics: list[bytes],
-    uniques: list[bytes | None],
-    reconsumes: array[int],
-    positions: array[int],
-    covered: Buffer,
-    careful_key: Callable[[bytes, bytes, int], int],
-) -> None:
-    """See `broker.metadata.id_window.enter_carefully`."""
+IdTable: Any
+"""See `broker.metadata.id_window.PlainIdTable`."""
 
 def sorted_hashes(hashes: array[int]) -> array[int]:
     """See `broker.store.key_index.sort_hashes_plainly`."""

@@ -1,7 +1,7 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
 """The hottest loops over records, compiled; each has a twin in Python that it must equal, and that runs without it.
 
-`walk` is what dispatch takes out of an entry (`broker.store.dispatch`), `enter_ids` what enters the id window
+`walk` is what dispatch takes out of an entry (`broker.store.dispatch`), `IdTable` holds the id window
 (`broker.metadata.id_window`), `sorted_hashes` and `sorted_entries` order the key index (`broker.store.key_index`).
 Every length is checked before it is followed.
 """
@@ -401,21 +401,82 @@ cdef bint id_key(bytes topic, bytes unique, int32_t times, uint64_t* key) except
     return True
 
 
-def enter_ids(
-    dict fresh, list topics, list uniques, array.array reconsumes, array.array positions, const uint8_t[::1] covered, careful_key
-):
-    """See `broker.metadata.id_window.enter_carefully`; `careful_key` is its `id_key`, for ids that are longer than most."""
-    cdef Py_ssize_t number, count = len(topics)
-    cdef uint64_t key = 0
-    if not len(uniques) == len(reconsumes) == len(positions) == covered.shape[0] == count:
-        raise ValueError("columns of unequal length")
-    if reconsumes.typecode != "i" or positions.typecode != "q":
-        raise TypeError("columns of another type")
-    for number in range(count):
-        unique = uniques[number]
-        if unique is None or covered[number]:
-            continue
-        if id_key(topics[number], unique, reconsumes.data.as_ints[number], &key):
-            fresh[key] = positions.data.as_longlongs[number]
-        else:
-            fresh[careful_key(topics[number], unique, reconsumes.data.as_ints[number])] = positions.data.as_longlongs[number]
+cdef uint64_t _SPREAD = <uint64_t><int64_t>hash("ids") | 1
+"""Differs from process to process, so that nobody can choose ids that crowd one place. No result depends on it."""
+
+
+cdef class IdTable:
+    """See `broker.metadata.id_window.PlainIdTable`. No object for an id: two columns, and an open-addressed index."""
+
+    cdef array.array keys, positions
+    cdef array.array slots      # number of an id + 1; at most half of them are taken
+    cdef Py_ssize_t count
+    cdef int bits
+
+    def __cinit__(self):
+        self.keys, self.positions = array.clone(_u64, 0, False), array.clone(_u64, 0, False)
+        self._grow(6)
+
+    cdef int _grow(self, int bits) except -1:
+        cdef Py_ssize_t number, size = <Py_ssize_t>1 << bits
+        array.resize(self.keys, size // 2)
+        array.resize(self.positions, size // 2)
+        self.slots = array.clone(_u32, size, True)
+        self.bits = bits
+        for number in range(self.count):
+            self._slot(self.keys.data.as_ulonglongs[number])[0] = <uint32_t>number + 1
+
+    cdef inline uint32_t* _slot(self, uint64_t key) noexcept:
+        """The one that has the key, else the free one that would."""
+        cdef uint32_t* slots = <uint32_t*>self.slots.data.as_voidptr
+        cdef uint64_t at = key * _SPREAD >> 64 - self.bits
+        while slots[at] and self.keys.data.as_ulonglongs[slots[at] - 1] != key:
+            at = at + 1 & (<uint64_t>1 << self.bits) - 1
+        return slots + at
+
+    cdef int _enter(self, uint64_t key, uint64_t position) except -1:
+        if self.count == <Py_ssize_t>1 << self.bits - 1:
+            self._grow(self.bits + (3 if self.bits < 15 else 2))
+        cdef uint32_t* slot = self._slot(key)
+        if not slot[0]:
+            self.keys.data.as_ulonglongs[self.count] = key
+            self.count += 1
+            slot[0] = <uint32_t>self.count
+        self.positions.data.as_ulonglongs[slot[0] - 1] = position
+
+    def __len__(self):
+        return self.count
+
+    def __setitem__(self, key, position):      # a typed key would make it a sequence, with signed indexes
+        self._enter(key, position)
+
+    def get(self, uint64_t key):
+        cdef uint32_t number = self._slot(key)[0]
+        return self.positions.data.as_ulonglongs[number - 1] if number else None
+
+    def has_any(self, keys):
+        for key in keys:
+            if key is not None and self._slot(key)[0]:
+                return True
+        return False
+
+    def columns(self):
+        return self.keys[: self.count], self.positions[: self.count]
+
+    def enter_all(self, found, const uint8_t[::1] covered, key_of):
+        """`key_of` is asked only for ids that are longer than most."""
+        cdef list topics = found.topics, uniques = found.uniques
+        cdef array.array reconsumes = found.reconsumes, positions = found.positions
+        cdef Py_ssize_t number, count = len(topics)
+        cdef uint64_t key = 0
+        if not len(uniques) == len(reconsumes) == len(positions) == covered.shape[0] == count:
+            raise ValueError("columns of unequal length")
+        if reconsumes.typecode != "i" or positions.typecode != "q":
+            raise TypeError("columns of another type")
+        for number in range(count):
+            unique = uniques[number]
+            if unique is None or covered[number]:
+                continue
+            if not id_key(topics[number], unique, reconsumes.data.as_ints[number], &key):
+                key = key_of(topics[number], unique, reconsumes.data.as_ints[number])
+            self._enter(key, positions.data.as_longlongs[number])
