@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -12,9 +12,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from trimq.cli.output import fail, json_option, namesrv_option, print_json, progress, read_properties, run_async
+from trimq.errors import TrimqError
 
 if TYPE_CHECKING:
     from trimq.backup.archive import Manifest
+    from trimq.client.client import Client
 
 __all__ = ["backup", "mirror", "restore"]
 
@@ -52,6 +54,7 @@ def backup(folder: Path, namesrv: str, topics: tuple[str, ...], only_check: bool
                     return bars.enter_context(progress("saving", manifest.messages))
 
                 async with trimq.connect(namesrv) as mq:
+                    await _name_schedules("not in it", mq, topics)
                     await save.save(mq, folder, topics, begin)
             bars.close()
             found = archive.load(folder)
@@ -164,6 +167,7 @@ async def _mirror(
             click.echo(f"waiting for the source: {now.trouble}", err=True)
 
     async with trimq.connect(source) as old, trimq.connect(namesrv) as new:
+        await _name_schedules("not copied", old, topics)
         done = await Mirror(old, new, file, topics, brokers).run(tell, quiet_s)
     if as_json:
         print_json(asdict(done))
@@ -176,6 +180,12 @@ async def _mirror(
         click.echo("keep the source running: the same command copies them once they are in their topics", err=True)
     if done.expired:
         fail(f"{done.expired:,} messages expired at the source before they were copied")
+
+
+async def _name_schedules(what: str, mq: Client, topics: tuple[str, ...]) -> None:
+    with suppress(TrimqError):  # Apache's brokers have none; other trouble shows when the messages are read
+        if count := sum(not topics or each.topic in topics for each in await mq.admin.schedules()):
+            click.echo(f"{what}: {count:,} schedules of repeating messages (trimq admin schedule list)", err=True)
 
 
 def _left_out(what: str, waiting: int, undecided: int, topics: tuple[str, ...]) -> None:

@@ -1,0 +1,63 @@
+"""A store with schedules, cuts, priorities and a wildcard subscription opens in every later version.
+
+    python -m tests.compat.test_stored_schedules COMMIT
+
+makes another one with today's version. One of each is in its snapshot, one in the log behind it.
+"""
+
+from __future__ import annotations
+
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import pytest
+import trio
+
+import trimq
+from tests.backup.test_backup import run
+from tests.compat.test_stored_retention import CONFIG, HERE, TOPICS
+from trimq.standalone import open_standalone
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("archive", sorted(HERE.glob("schedules-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
+async def test_all_are_there_and_a_backup_says_that_it_lacks_the_schedules(archive: Path, tmp_path: Path) -> None:
+    with tarfile.open(archive) as packed:
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
+        packed.extractall(tmp_path)
+    async with open_standalone(tmp_path / "store", configure=CONFIG) as server, trimq.connect(server.namesrv) as mq:
+        assert [(each.name, each.zone) for each in await mq.admin.schedules()] == [
+            (topic, "Asia/Tokyo") for topic in sorted(TOPICS)
+        ]
+        assert tuple(cut.name for cut in await mq.admin.cuts()) == TOPICS
+        for topic in TOPICS:
+            assert list((await mq.admin.cut_offsets(topic, topic)).values()) == [1, 1]
+            async with mq.pop(f"{topic}*", group=topic) as consumer:
+                assert [(await anext(consumer)).priority for _ in range(2)] == [1, 0]
+        saved = await trio.to_thread.run_sync(run, "backup", tmp_path / "backup", "-n", server.namesrv)
+        assert "not in it: 2 schedules" in saved.stderr
+
+
+async def fill(store: Path, archive: Path) -> None:
+    for topic in TOPICS:  # the stop in between writes a snapshot
+        async with open_standalone(store, configure=CONFIG) as server, trimq.connect(server.namesrv) as mq:
+            async with mq.pop(f"{topic}*", group=topic):
+                pass
+            await mq.admin.create_topic(topic, queues=2, priority=True)
+            for priority in range(2):
+                await mq.send(topic, b"x", priority=priority)
+            for name in (topic, "gone"):
+                await mq.repeat("ticks", b"x", name=name, cron="0 9 29 2 *", zone="Asia/Tokyo")
+                await mq.admin.create_cut(name)
+            await mq.admin.cancel_schedule("ticks", "gone")
+            await mq.admin.delete_cut("gone")
+            if topic == TOPICS[-1]:
+                with tarfile.open(archive, "w:xz") as packed:
+                    packed.add(store, "store")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as folder:
+        trio.run(fill, Path(folder), HERE / f"schedules-{sys.argv[1]}.tar.xz")
