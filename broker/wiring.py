@@ -42,7 +42,7 @@ from broker.features.feature import Peers, ReplicaContext
 from broker.features.history import History
 from broker.features.joining import log_in_sync
 from broker.features.live_config import LiveConfig, creation_rules
-from broker.features.logical_queues import Homes, LogicalQueues, Serving
+from broker.features.logical_queues import Courier, Homes, LogicalQueues, Serving
 from broker.features.long_poll import HoldTable, LongPolling
 from broker.features.offsets import FirstOffset, Leaderless, OffsetCommits, OffsetResets
 from broker.features.pop.requests import AckProcessor, PopProcessor, PopQuestions
@@ -310,7 +310,7 @@ class Wiring:
             """A reset moved consumer groups in these queues: check the requests that wait there."""
             polling.touched(moved)
             pops.waking.touched(moved)
-            logical.wake()
+            homes.wake()
 
         leaderless = Leaderless(replica, forwarder, members.consumer_ids)
         consumers = ConsumerProcessor(replica, members, leases, pending, first, leaderless)
@@ -320,8 +320,9 @@ class Wiring:
         )
         resets = OffsetResets(replica, reach, members.consumer_ids, wake)
         homes = Homes(replica, registration, self.client.invoke)
-        logical: LogicalQueues = LogicalQueues(
-            replica, homes, Serving(sends, pulls, commits, resets, consumers, send_back, first)
+        courier = Courier(replica, homes, peers)
+        logical = LogicalQueues(
+            replica, homes, Serving(sends, pulls, commits, resets, consumers, send_back, first, courier)
         )
         topics = TopicAdmin(replica, registration, retention, homes, logical)
         moves = Moves(replica, homes, logical, topics, leases, peers, registration)
@@ -363,7 +364,12 @@ class Wiring:
             logical.accept,
         )
         state.on_touched += [polling.touched, schedule.touched, timer.touched, pops.waking.touched]
-        store.waiting += [schedule.oldest_position, timer.oldest_position, checks.oldest_position]
+        store.waiting += [
+            schedule.oldest_position,
+            timer.oldest_position,
+            checks.oldest_position,
+            courier.oldest_position,
+        ]
         state.on_topics.append(pops.waking.topics_changed)
         state.on_accounts += [polling.accounts_changed, pops.accounts_changed]
         state.on_topic_removed.append(store.queues.drop_topic)
@@ -389,6 +395,7 @@ class Wiring:
                 checks.run_term,
                 revive.run_term,
                 moves.run_term,
+                courier.run_term,
                 retention.run_term,
                 Compaction(replica).run_term,
                 members.run_term,
@@ -400,7 +407,7 @@ class Wiring:
                 lambda event: polling.role_changed(),
                 leaderless.role_changed,
                 pops.role_changed,
-                lambda event: logical.wake(),
+                lambda event: homes.wake(),
             ],
         )
         housekeeping = Housekeeping(replica, members, rates, replicator.disk_writes.mark)

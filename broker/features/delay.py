@@ -12,17 +12,18 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import trio
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.log.requests import PutMessage, Refused
-from broker.metadata.ops import CompactedTopicPut, Op, Progress, Scalar, TopicPut, key_of, tid_of
+from broker.metadata.ops import LogicalTopicPut, Op, Progress, Scalar, key_of, tid_of
 from broker.metadata.topics import TopicInfo
 from broker.replication.base import Busy, EntryFate, Outcome
 from trimq.message import properties
+from trimq.message.names import TRANSIT_TOPIC
 from trimq.message.record import Record, unpack_records
 from trimq.message.sysflag import HOST_MASK
 from trimq.wire.codes import ResponseCode
@@ -32,6 +33,7 @@ __all__ = [
     "PROGRESS_KIND",
     "DeliveryLoop",
     "ScheduleService",
+    "addressed",
     "copy_of",
     "delayed",
     "put_aside",
@@ -105,6 +107,25 @@ def real_message(record: Record) -> PutMessage | None:
     return message
 
 
+def addressed(message: PutMessage, topic: Callable[[bytes], TopicInfo | None]) -> bool:
+    """Whether there is a place for a message that has waited; store it before the next `await`.
+
+    One for a logical queue is turned to the open piece, or put in transit if the queue has moved.
+    """
+    info = topic(message.topic)
+    if not isinstance(info, LogicalTopicPut):
+        return info is not None
+    queue = message.queue_id % info.mapping.total
+    if chain := info.mapping.at_home.get(queue):
+        message.queue_id = chain[-1].queue
+        return True
+    if topic(TRANSIT_TOPIC.encode()) is None:
+        return False  # it was sent to a plain topic of this name
+    found = properties.parse(properties.without(message.properties, *properties.MARKS))
+    put_aside(message, found, queue, TRANSIT_TOPIC, 0)
+    return True
+
+
 class DeliveryLoop(Feature, ABC):
     """Delivers what waits in one topic while this replica is the ready leader; the subclass knows when it is due.
 
@@ -162,7 +183,7 @@ class DeliveryLoop(Feature, ABC):
 
     def _with_topic(self, message: PutMessage | None, record: Record) -> PutMessage | None:
         """The message, if there is still a topic for it. An operator may have deleted that while it waited."""
-        if message is None or type(self._intake.view.topic(message.topic)) not in (TopicPut, CompactedTopicPut):
+        if message is None or not addressed(message, self._intake.view.topic):
             log.warning(
                 "delayed message dropped: its topic does not exist any more",
                 extra={"topic": message.topic.decode() if message else "", "position": record.position},

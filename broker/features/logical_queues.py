@@ -9,10 +9,15 @@ passes the request on, so a client with an old route, or one that knows no logic
 piece; if the piece is sealed, the group answers from what it has stored, or says that it has nothing and names the new
 home (501). Only then does the producer go on there. Other clients say nothing of the kind, so for `REPEATS_MS` after a
 move the home asks the group before it whether a send is a repeat.
+
+**What waits**, for its time or its commit, stays in the group that took it. If its queue has moved by then, the
+`Courier` brings it to the new home.
 """
 
 from __future__ import annotations
 
+import hashlib
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -20,21 +25,27 @@ from dataclasses import dataclass, field
 import trio
 from msgspec.structs import replace
 
+from broker.auth.accounts import PUB
 from broker.features.consumers import ConsumerProcessor
-from broker.features.feature import Feature, ReplicaContext
+from broker.features.delay import BATCH_BYTES, BATCH_MAX, real_message
+from broker.features.feature import Feature, Peers, ReplicaContext
 from broker.features.offsets import FirstOffset, OffsetCommits, OffsetResets
 from broker.features.pull import PullProcessor
 from broker.features.registration import Registration
-from broker.features.send import SendProcessor
+from broker.features.send import SendProcessor, asks_to_wait
 from broker.features.send_back import SendBackProcessor
-from broker.metadata.ops import LogicalTopicPut, key_of
+from broker.log.requests import ONLY_REPEAT
+from broker.metadata.ops import LEVEL_4, LogicalTopicPut, TopicPut, Trim, key_of, tid_of
 from broker.metadata.queue_mapping import OPEN, UNDECIDED, Chain, Piece
-from broker.replication.base import ReplyTo
+from broker.replication.base import ReplicatorError, ReplyTo
 from broker.server.request import Refused, Request, Typed
+from broker.store.errors import StoreError
 from broker.store.message_store import NeedDisk
 from trimq.errors import ConnectFailed, TrimqError
-from trimq.message.names import LOGICAL_GROUP
-from trimq.message.record import renumbered
+from trimq.message import properties
+from trimq.message.ids import host_text
+from trimq.message.names import LOGICAL_GROUP, TRANSIT_TOPIC
+from trimq.message.record import Record, renumbered, unpack_records
 from trimq.remoting.listening import CROWDED_BYTES
 from trimq.remoting.server import Connection
 from trimq.wire.body.heartbeat import MQ, LockRequest, LockResponse
@@ -53,10 +64,12 @@ from trimq.wire.headers.offset import (
 from trimq.wire.headers.pull import PullHeader, PullResponse
 from trimq.wire.headers.route import GetRouteHeader, LogicalHeader
 from trimq.wire.headers.send import SendBackHeader, SendHeader
+from trimq.wire.headers.transaction import EndTransactionHeader
 from trimq.wire.signature import unsigned
 
-__all__ = ["Homes", "LogicalQueues", "Serving", "succeeded"]
+__all__ = ["Courier", "Homes", "LogicalQueues", "Serving", "succeeded"]
 
+log = logging.getLogger(__name__)
 
 ROUTE_S = 1.0
 """How long a route of the name server is used."""
@@ -65,6 +78,8 @@ ASK_S = 3.0
 PASSED_HOLD_MS = 2_000
 """A pull that was passed on is held no longer, so that a silent group is noticed."""
 HOPS_MAX = 6
+AGAIN_S = 0.2
+"""Between two attempts to bring something to another group."""
 WAIT_S = 2.0
 """A request waits so long for a hand-over, and a send for those before it. Clients give up after 3 s."""
 REPEATS_MS = 10_000
@@ -130,11 +145,27 @@ class Homes(Feature):
         self._routes: dict[str, tuple[float, TopicRouteData]] = {}
         self.changed = trio.Event()
         """Set, and replaced, when a topic changes."""
+        self._held: dict[int, trio.Event] = {}
         self._state.on_topics.append(self._topics_changed)
+        self._state.on_touched.append(self._touched)
 
     def _topics_changed(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
+        self.wake()
+
+    def grown(self, key: int) -> trio.Event:
+        """Set when a physical queue gets a message, and by `wake`."""
+        return self._held.setdefault(key, trio.Event())
+
+    def _touched(self, keys: Mapping[int, int]) -> None:
+        for key in keys if self._held else ():
+            if key in self._held:
+                self._held.pop(key).set()
+
+    def wake(self) -> None:
+        """Let all that wait at the end of a queue look again."""
+        self._touched(dict.fromkeys(self._held, 0))
 
     async def topic(self, name: str) -> LogicalTopicPut:
         """The topic, with no change of it in flight: true until the next `await`. Raises `NotLeader`, `Refused`."""
@@ -236,6 +267,105 @@ class Homes(Feature):
         return await self.pass_on(request, info.name, group)
 
 
+class Courier(Feature):
+    """Sends what is in transit to the homes of its queues, one message after the other, and then trims it away.
+
+    It speaks as our producer does. Its id comes from the group and a message's number from its record, so the home
+    recognises a repeat by any later leader.
+    """
+
+    def __init__(self, replica: ReplicaContext, homes: Homes, peers: Peers) -> None:
+        super().__init__(replica)
+        self._homes = homes
+        self._peers = peers
+        self._pid = hashlib.blake2b(self._config.broker_name.encode(), digest_size=8).hexdigest()
+
+    @property
+    def prepared(self) -> bool:
+        return self._intake.view.topic(TRANSIT_TOPIC.encode()) is not None
+
+    async def prepare(self) -> None:
+        """Before the first message waits for a logical queue, which older versions would drop. Raises `Refused`."""
+        await self._peers.raise_level(LEVEL_4, "delayed and transactional messages in logical queues")
+        if not self.prepared:
+            await self._intake.apply([TopicPut(self._intake.view.tables.topics.highest + 1, TRANSIT_TOPIC, 1, 1, 4)])
+
+    def _waiting(self) -> tuple[int, range]:
+        """The key of the queue, and its offsets."""
+        info = self._state.topics.get(TRANSIT_TOPIC.encode())
+        if info is None:
+            return 0, range(0)
+        key = key_of(info.tid, 0)
+        return key, range(self._store.queues.first_offset(key), self._store.queues.next_offset(key))
+
+    async def oldest_position(self) -> int | None:
+        """From here on the log is needed, on every replica."""
+        key, offsets = self._waiting()
+        return (await self._store.queues.units(key, offsets.start, 1))[0] if offsets else None
+
+    async def run_term(self) -> None:
+        """A term's service."""
+        tried = self._waiting()[1][:BATCH_MAX].stop  # below this offset an outcome may be unknown
+        told = False
+        while True:
+            key, offsets = self._waiting()
+            if not offsets:
+                await (self._homes.grown(key) if key else self._homes.changed).wait()
+                continue
+            pieces: dict[tuple[str, int], tuple[str, str]] = {}
+            try:
+                found = await self._store.get_from_disk(key, offsets.start, BATCH_MAX, BATCH_BYTES, None)
+                for record in unpack_records(b"".join(found.parts)):
+                    again, tried = record.queue_offset < tried, max(tried, record.queue_offset + 1)
+                    await self._bring(record, pieces, again=again)
+                await self._intake.apply([Trim(tid_of(key), [(0, found.next_offset)])])
+                told = False
+            except (Refused, ReplicatorError, StoreError, OSError) as error:
+                if not told:
+                    log.warning("messages wait for the home of their queue, trying on", extra={"error": str(error)})
+                told = True
+                await trio.sleep(AGAIN_S)
+
+    async def _bring(self, record: Record, pieces: dict[tuple[str, int], tuple[str, str]], *, again: bool) -> None:
+        """`pieces`: group and generation that a queue had last. Raises `Refused`."""
+        message = real_message(record)
+        assert message is not None
+        topic, queue = message.topic.decode(), message.queue_id
+        if topic not in self._state.topics.logical:
+            log.warning("delayed message dropped: its topic does not exist any more", extra={"topic": topic})
+            return
+        number = (record.store_ms << 16) + record.queue_offset  # rises also in a later group of the same name
+        header = SendHeader(
+            producer_group=TRANSIT_TOPIC,
+            topic=topic,
+            queue_id=queue,
+            sys_flag=message.sys_flag,
+            born_timestamp=message.born_ms,
+            flag=message.flag,
+            properties=properties.without(message.properties, b"TRAN_MSG").decode(),
+            reconsume_times=message.reconsume_times,
+            broker_name=LOGICAL_GROUP,
+            pid=self._pid,
+            pe=0,
+            ps=number,
+            pf=number,
+            again=again,
+        )
+        routed = (await self._homes.route(topic)).homes().get(queue, self._config.broker_name)
+        for _ in range(HOPS_MAX):
+            group, generation = pieces.get((topic, queue), (routed, "-1"))
+            ext = {**header.to_ext(), "generation": generation, "origin": host_text(message.born_host)}
+            answer = await self._homes.ask(
+                topic, group, Command(code=Code.SEND_MESSAGE, ext=ext, body=bytes(message.body))
+            )
+            if answer.code in (ResponseCode.SUCCESS, ResponseCode.STALE_SEQUENCE):  # stale: even a later one is stored
+                return
+            if answer.code != ResponseCode.NOT_LEADER_FOR_QUEUE:
+                raise Refused(answer.code, f"{group} refuses a message of {topic}: {answer.remark}")
+            pieces[topic, queue] = answer.ext["home"], answer.ext["generation"]
+        raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of {topic} keeps moving")
+
+
 @dataclass(frozen=True, slots=True)
 class Serving:
     """The features that do for logical queues what they do for plain ones."""
@@ -247,6 +377,7 @@ class Serving:
     consumers: ConsumerProcessor
     send_back: SendBackProcessor
     first: FirstOffset
+    courier: Courier
 
 
 class LogicalQueues(Feature):
@@ -258,16 +389,12 @@ class LogicalQueues(Feature):
         self._serving = serving
         self._last_sends: dict[tuple[str, str, int], trio.Event] = {}
         """(Client, topic, queue) → set when the newest send has its place, and the next one may take its own."""
-        self._held: dict[int, trio.Event] = {}
-        """Key of an open piece → what the pulls at its end wait for."""
         self._relays: set[Connection] = set()  # membership only
         """Over which other groups have passed sends on."""
         self.pulled: set[int] = set()  # membership only
         """Ids of the topics that somebody has read here."""
         self._accounts = 0
         """Counts changes of accounts: a pull that was held across one has to ask again."""
-        self._state.on_touched.append(self._touched)
-        self._state.on_topics.append(self.wake)
         self._state.on_accounts.append(self._accounts_changed)
 
     def accept(self, request: Request) -> Callable[[], Awaitable[Command]]:
@@ -311,6 +438,8 @@ class LogicalQueues(Feature):
                 return await self._send_back(request)
             case Code.INVOKE_BROKER_TO_RESET_OFFSET:
                 return await self._reset(request)
+            case Code.END_TRANSACTION:
+                return await self._end_transaction(request)
             case _:
                 return await self._offsets(request)
 
@@ -344,6 +473,8 @@ class LogicalQueues(Feature):
                     if answer.code not in _NOT_HERE:
                         return answer
                 asked = chain
+            elif not self._serving.courier.prepared and asks_to_wait(header.properties.encode(errors="replace")):
+                await self._serving.courier.prepare()
             else:
                 answer = await self._store_in(request, header, chain[-1], placed)
                 if answer.code != ResponseCode.NOT_LEADER_FOR_QUEUE:  # else sealed while its id was looked up
@@ -380,17 +511,19 @@ class LogicalQueues(Feature):
     async def _store_in(self, request: Request, header: SendHeader, piece: Piece | None, placed: trio.Event) -> Command:
         """Admit a send to an open piece. Without a piece only a repeat succeeds."""
         command, caught = request.command, _Caught.of(request)
-        header = replace(header, queue_id=piece.queue if piece else -1)
+        logical, header = header.queue_id, replace(header, queue_id=piece.queue if piece else ONLY_REPEAT)
         try:
-            self._serving.sends.to_piece(Typed(code=command.code, header=header, body=command.body), caught)
+            waits = self._serving.sends.to_piece(
+                Typed(code=command.code, header=header, body=command.body), caught, logical
+            )
         except Refused as refusal:
             return Command(code=refusal.code, remark=refusal.remark, ext=dict(refusal.ext))
         placed.set()
         answer = await caught.answer()
-        if "queueOffset" in answer.ext:
+        if "queueOffset" in answer.ext and not waits:
             info = self._state.topics.get(header.topic.encode())
             pieces = info.mapping.pieces if isinstance(info, LogicalTopicPut) else {}
-            queue, lies = pieces.get(int(answer.ext["queueId"]), (SendHeader.from_ext(request.ext).queue_id, None))
+            queue, lies = pieces.get(int(answer.ext["queueId"]), (logical, None))
             offset = int(answer.ext["queueOffset"])
             offset = lies.start + offset if lies and min(lies.start, offset) >= 0 else -1
             answer.ext.update(queueId=str(queue), queueOffset=str(offset))
@@ -419,6 +552,7 @@ class LogicalQueues(Feature):
         queue, offset = header.queue_id, header.queue_offset
         deadline = trio.current_time() + header.suspend_timeout_millis / 1000
         noted = confirmed = False
+        first = 0
         while True:
             info = await self._homes.at_rest(header.topic, queue)
             chain = info.mapping.at_home.get(queue)
@@ -432,13 +566,13 @@ class LogicalQueues(Feature):
             if (target := self._intake.moved_to(header.consumer_group, key_of(info.tid, queue))) is not None:
                 code, offset = ResponseCode.PULL_OFFSET_MOVED, target
             elif offset < end:
-                offset, body = await self._read(header, chain, offset)
+                first, offset, body = await self._read(header, chain, offset)
                 if not body and offset >= end:
                     continue
                 code = ResponseCode.SUCCESS if body else ResponseCode.PULL_RETRY_IMMEDIATELY
             elif offset == end and trio.current_time() < deadline and not request.reply.closed:
                 with trio.move_on_at(deadline):
-                    await self._held.setdefault(key_of(info.tid, chain[-1].queue), trio.Event()).wait()
+                    await self._homes.grown(info.open_key(queue)).wait()
                 continue
             elif not confirmed:
                 await self._replicator.barrier()  # where a queue ends says only a leader that has applied everything
@@ -446,11 +580,13 @@ class LogicalQueues(Feature):
                 continue
             else:
                 code, offset = ResponseCode.PULL_NOT_FOUND if offset == end else ResponseCode.PULL_OFFSET_MOVED, end
-            ext = PullResponse(next_begin_offset=offset, min_offset=chain[0].start, max_offset=max(end, offset))
+            ext = PullResponse(
+                next_begin_offset=offset, min_offset=max(first, chain[0].start), max_offset=max(end, offset)
+            )
             return Command(code=code, ext=ext.to_ext(), body=body, remark="FOUND" if body else "")
 
-    async def _read(self, header: PullHeader, chain: Chain, offset: int) -> tuple[int, bytes]:
-        """Messages of one piece from a logical offset on, and where to go on. Skips gaps and what has expired."""
+    async def _read(self, header: PullHeader, chain: Chain, offset: int) -> tuple[int, int, bytes]:
+        """Read one piece from a logical offset on: up to where it has expired, where to go on, and the messages."""
         piece = next(piece for piece in chain if piece.size == OPEN or offset < piece.end)
         ext = replace(header, queue_offset=max(0, offset - piece.start)).to_ext()
         answer = succeeded(await self._ask_piece(piece, Code.PULL_MESSAGE, ext))
@@ -460,19 +596,11 @@ class LogicalQueues(Feature):
                 ResponseCode.SERVICE_NOT_AVAILABLE,
                 f"{piece.group} shows {found.max_offset} of its {piece.size} messages of this queue: try again",
             )
-        return piece.start + found.next_begin_offset, renumbered(answer.body, header.queue_id, piece.start)
+        expired = piece.start + found.min_offset if found.min_offset else 0
+        return expired, piece.start + found.next_begin_offset, renumbered(answer.body, header.queue_id, piece.start)
 
     def _end(self, info: LogicalTopicPut, queue: int) -> int:
         return info.mapping.end(queue, self._store.queues.next_offset(info.open_key(queue)))
-
-    def _touched(self, keys: Mapping[int, int]) -> None:
-        for key in keys if self._held else ():
-            if key in self._held:
-                self._held.pop(key).set()
-
-    def wake(self) -> None:
-        """Let all held pulls look again."""
-        self._touched(dict.fromkeys(self._held, 0))
 
     def _accounts_changed(self) -> None:
         self._accounts += 1
@@ -625,7 +753,7 @@ class LogicalQueues(Feature):
         table = {MQ(brokerName=LOGICAL_GROUP, queueId=queue, topic=info.name): at for queue, at in targets.items()}
         return Command(code=ResponseCode.SUCCESS, body=reset_body(table))
 
-    # --- locks, and messages that come back
+    # --- locks, and what names a position in a log
 
     async def _locks(self, request: Request) -> Command:
         """Codes 41 and 42, each queue at its home. All or a refusal: a queue that is left out counts as lost."""
@@ -653,11 +781,28 @@ class LogicalQueues(Feature):
             caught = _Caught.of(request)
             self._intake.ensure_group(header.group)
             return await caught.answer(await self._serving.send_back.take(Request(request.command, caught), header))
-        refusal = Refused(ResponseCode.NO_MESSAGE, f"message {header.origin_msg_id} is not kept any more")
-        for each in (await self._homes.route(header.origin_topic)).brokerDatas if "hops" not in request.ext else ():
-            if each.brokerName != self._config.broker_name:
-                try:
-                    return succeeded(await self._homes.pass_on(request, header.origin_topic, each.brokerName))
-                except Refused as error:
-                    refusal = refusal if error.code == ResponseCode.NO_MESSAGE else error
+        gone = f"message {header.origin_msg_id} is not kept any more"
+        return await self._at_others(request, [header.origin_topic], gone)
+
+    async def _end_transaction(self, request: Request) -> Command:
+        """Code 37 for a half message that is not here. Older clients name no topic."""
+        header, topics = EndTransactionHeader.from_ext(request.ext), []
+        for topic in [header.topic] if header.topic else sorted(self._state.topics.logical):
+            with suppress(Refused):
+                self._access.require(request, PUB, topic)
+                topics.append(topic)
+        gone = f"no topic that you may send to has half message {header.msg_id}"
+        return await self._at_others(request, topics, gone)
+
+    async def _at_others(self, request: Request, topics: list[str], gone: str) -> Command:
+        """The answer of that other group of these topics which has the request's message."""
+        refusal = Refused(ResponseCode.NO_MESSAGE, gone)
+        for topic in topics if "hops" not in request.ext else ():
+            named = Request(replace(request.command, ext={**request.ext, "topic": topic}), request.reply)
+            for each in (await self._homes.route(topic)).brokerDatas:
+                if each.brokerName != self._config.broker_name:
+                    try:
+                        return succeeded(await self._homes.pass_on(named, topic, each.brokerName))
+                    except Refused as error:
+                        refusal = refusal if error.code == ResponseCode.NO_MESSAGE else error
         raise refusal

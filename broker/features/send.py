@@ -26,7 +26,7 @@ from broker.features.transactions import HALF_TOPIC, halve
 from broker.filter.selection import EXPIRING, expiry_ms
 from broker.log.admission import Intake
 from broker.log.dedup import same_id
-from broker.log.requests import Answer, PutMessage, refusal_frame
+from broker.log.requests import ONLY_REPEAT, Answer, PutMessage, refusal_frame
 from broker.log.sends import born_host
 from broker.metadata.groups import settings_of
 from broker.metadata.ops import CompactedTopicPut, LogicalTopicPut, Progress
@@ -46,7 +46,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import encode_response
 from trimq.wire.headers.send import AtomicHeader, SendHeader
 
-__all__ = ["MAX_RECONSUME_VERSION", "AtomicProcessor", "SendProcessor"]
+__all__ = ["MAX_RECONSUME_VERSION", "AtomicProcessor", "SendProcessor", "asks_to_wait"]
 
 log = logging.getLogger(__name__)
 
@@ -77,18 +77,11 @@ class SendProcessor(Feature):
             raise
         return None
 
-    def to_piece(self, request: Typed[SendHeader], reply: ReplyTo) -> None:
-        """The same for a logical queue; the header names the physical one."""
-        raw = request.header.properties.encode(errors="replace")
-        if _in_batch_forbidden(raw) or (_may_wait(raw) and properties.parse(raw).get("TRAN_MSG", "").lower() == "true"):
-            raise Refused(
-                ResponseCode.MESSAGE_ILLEGAL,
-                f"{request.header.topic} has logical queues, which take no delayed or transactional messages:"
-                " send those to a plain topic",
-            )
-        self._admit(request, reply, piece=True)
+    def to_piece(self, request: Typed[SendHeader], reply: ReplyTo, logical: int) -> bool:
+        """The same for a logical queue; the header names the physical one, or `ONLY_REPEAT`. True: it is to wait."""
+        return self._admit(request, reply, logical).answer_queue is not None
 
-    def _admit(self, request: Typed[SendHeader], reply: ReplyTo, *, piece: bool = False) -> None:
+    def _admit(self, request: Typed[SendHeader], reply: ReplyTo, logical: int | None = None) -> PutMessage:
         header = request.header
         topic = header.topic
         if not self._config.permission & 2 or (self._store.closed_to_producers and not names.is_derived(topic)):
@@ -97,9 +90,9 @@ class SendProcessor(Feature):
         info = self._intake.view.topic(name)
         if info is None:
             self._check_name(topic)
-            if piece or header.broker_name.startswith(LOGICAL_GROUP):
+            if logical is not None or header.broker_name.startswith(LOGICAL_GROUP):
                 raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {topic} does not exist here: refresh the route")
-        elif type(info) is LogicalTopicPut and not piece:
+        elif type(info) is LogicalTopicPut and logical is None:
             raise IsLogical
         if names.is_reserved(topic):
             raise Refused(ResponseCode.NO_PERMISSION, f"topic {topic} is reserved for the system: send to another one")
@@ -122,9 +115,10 @@ class SendProcessor(Feature):
         if batch:
             self._put_batch(head, request, reply)
         else:
-            if info is not None and info.prioritised and not piece:
+            if info is not None and info.prioritised and logical is None:
                 _prioritise(head, info)
-            self._put(head, request, reply)
+            self._put(head, request, reply, logical)
+        return head
 
     def _message(self, request: Typed[SendHeader], reply: ReplyTo, topic: bytes) -> PutMessage:
         header = request.header
@@ -155,16 +149,23 @@ class SendProcessor(Feature):
             unit=header.unit_mode,
         )
 
-    def _put(self, head: PutMessage, request: Typed[SendHeader], reply: ReplyTo) -> None:
+    def _put(self, head: PutMessage, request: Typed[SendHeader], reply: ReplyTo, logical: int | None) -> None:
         # Four scans over a short string are cheaper than parsing it; only the few that hit are parsed.
         if _may_wait(head.properties):
             found = properties.parse(head.properties)
             key = found.get("TIMER_DEL_UNIQKEY")
+            if key and logical is not None:
+                raise Refused(ResponseCode.MESSAGE_ILLEGAL, "logical queues take no TIMER_DEL_UNIQKEY: recall it")
             if key:
                 self._cancel(request.header.topic, key, later(request, reply, ours=head.sequence is not None))
                 return
             _note_expiry(self._intake, head, head.properties)
+            physical = head.queue_id
+            if logical is not None:
+                head.queue_id = logical  # what waits remembers this one: the piece may be sealed by its time
             self._special(head, found)
+            if head.answer_queue is None or physical == ONLY_REPEAT:
+                head.queue_id = physical
         self._intake.sends.put(head, later(request, reply, ours=head.sequence is not None))
         self._counters.took(1, len(head.body), request.header.topic)
 
@@ -213,7 +214,7 @@ class SendProcessor(Feature):
                 for each in elements
             ]
         for each in elements if _may_wait(body) else ():
-            if _in_batch_forbidden(each.properties):
+            if asks_to_wait(each.properties):
                 raise Refused(
                     ResponseCode.MESSAGE_ILLEGAL,
                     "a batch cannot hold delayed or transactional messages: send those one by one",
@@ -315,12 +316,13 @@ def _may_wait(raw: bytes) -> bool:
     return b"DELAY" in raw or b"TRAN_MSG" in raw or b"TIMER_" in raw or b"__STARTDELIVERTIME" in raw
 
 
-def _in_batch_forbidden(raw: bytes) -> bool:
+def asks_to_wait(raw: bytes) -> bool:
+    """Whether these properties are those of a delayed or a half message."""
     if not _may_wait(raw):
         return False
     found = properties.parse(raw)
     return (
-        found.get("TRAN_MSG") == "true"
+        found.get("TRAN_MSG", "").lower() == "true"
         or found.get("DELAY", "0") not in ("", "0")
         or any(key in found for key in TIMER_KEYS)
     )

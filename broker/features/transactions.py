@@ -35,15 +35,15 @@ from itertools import islice
 import trio
 
 from broker.auth.accounts import PUB
-from broker.features.delay import copy_of, put_aside
+from broker.features.delay import addressed, copy_of, put_aside
 from broker.features.delay_routing import Placing
 from broker.features.feature import Feature, ReplicaContext
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.clients import Link
-from broker.metadata.ops import CompactedTopicPut, TopicPut
+from broker.metadata.ops import LogicalTopicPut
 from broker.metadata.transactions import End, Ended, Half, HalfChecked, HalfEnd, OpenHalf
 from broker.server.client_calls import ClientReach
-from broker.server.request import Request
+from broker.server.request import IsLogical, Request
 from broker.store.errors import StoreError, TierError
 from trimq.errors import RecordError
 from trimq.message import properties
@@ -362,6 +362,8 @@ class TransactionProcessor(Feature):
                 f"commitOrRollback {header.commit_or_rollback} is none of 0 (unknown), 8 (commit), 12 (rollback)",
             )
         end = End(header.commit_or_rollback)
+        if await self._is_elsewhere(header, passed_on="hops" in request.ext):
+            raise IsLogical
         half = await self._half(header)
         self._check(half, header)
         self._access.require(request, PUB, _real_topic(half))
@@ -380,6 +382,19 @@ class TransactionProcessor(Feature):
         else:
             self._commit(half, request)
         return None
+
+    async def _is_elsewhere(self, header: EndTransactionHeader, *, passed_on: bool) -> bool:
+        """The producer of a logical queue does not know in which group's log its position lies: the id decides."""
+        logical = self._state.topics.logical
+        if header.from_transaction_check or not (header.topic in logical or (logical and not header.topic)):
+            return passed_on
+        await self._intake.settle()
+        half = await self._read(header.commit_log_offset)
+        if half is None or half.topic != HALF_TOPIC.encode() or header.topic not in ("", _real_topic(half)):
+            return True
+        unique = (properties.get(half.properties, b"UNIQ_KEY") or b"").decode(errors="replace")
+        place = offset_message_id(half.store_host, half.position)
+        return {unique, place}.isdisjoint((header.msg_id, header.transaction_id))
 
     async def _half(self, header: EndTransactionHeader) -> Record:
         record = await self._read(header.commit_log_offset)
@@ -442,19 +457,24 @@ class TransactionProcessor(Feature):
 
     def _commit(self, half: Record, request: Request) -> None:
         message = committed(half)
-        if message is None or type(self._intake.view.topic(message.topic)) not in (TopicPut, CompactedTopicPut):
+        info = self._intake.view.topic(message.topic) if message else None
+        if message is not None and info is not None:
+            self._placing.place(message, properties.parse(message.properties))
+        if message is None or not addressed(message, self._intake.view.topic):
             raise Refused(
                 ResponseCode.TOPIC_NOT_EXIST,
                 f"the topic of this transaction does not exist any more:"
                 f" {message.topic.decode() if message else 'none is named'}",
             )
-        self._placing.place(message, properties.parse(message.properties))
         offset = half.queue_offset
-        self._intake.put_batch(
-            [message],
-            request.later(),
-            mark=lambda queue, queue_offset, position: HalfEnd(offset, End.COMMIT, queue, queue_offset, position),
-        )
+        if isinstance(info, LogicalTopicPut):  # the answer names no place: that may be another group's to give
+            self._intake.put_batch([message], request.later(request.success()), ops=[HalfEnd(offset, End.COMMIT)])
+        else:
+            self._intake.put_batch(
+                [message],
+                request.later(),
+                mark=lambda queue, queue_offset, position: HalfEnd(offset, End.COMMIT, queue, queue_offset, position),
+            )
         self._counters.add("transactions_committed", 1, _real_topic(half))
 
     async def undecided(self, request: Request) -> bytes:

@@ -29,6 +29,7 @@ from trimq.wire.responses import encode_send_response, joined_ids, send_response
 __all__ = [
     "MARK_BYTES",
     "NO_HOST",
+    "ONLY_REPEAT",
     "Answer",
     "OutcomeUnknown",
     "ProducerSequence",
@@ -52,6 +53,8 @@ if TYPE_CHECKING:
     """The messages of one send."""
 
 
+ONLY_REPEAT = -1 << 32
+"""As a queue: answer for the message if it is stored already, else refuse it. No header can name this one."""
 NO_HOST = bytes(8)
 """An unknown IPv4 address and port, as records store it."""
 MARK_BYTES = 64

@@ -49,6 +49,7 @@ from broker.log.metadata_ops import check_ops, create_topic
 from broker.log.requests import (
     MARK_BYTES,
     NO_HOST,
+    ONLY_REPEAT,
     Answer,
     PutMessage,
     Refused,
@@ -787,6 +788,8 @@ class Sends:
             queue_id %= max(1, info.write_queues)
             if queue_id < info.write_queues:
                 return queue_id
+        if queue_id == ONLY_REPEAT:
+            raise Refused(ResponseCode.NOT_LEADER_FOR_QUEUE, "this queue is not open here")
         if queue_id < 0:
             self._rotation += 1
             return self._rotation % max(1, info.write_queues)

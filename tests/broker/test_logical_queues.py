@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import timedelta
+from typing import Any
 
 import msgspec
 import pytest
@@ -13,9 +14,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.features.admin.moves import Moves
+from broker.features.logical_queues import Courier
 from broker.metadata.state import GroupState
 from broker.server.request import Refused
-from trimq import Client, Message, Queue, Received, Start, Tag
+from trimq import Client, Message, Outcome, Queue, Received, Start, Tag
 from trimq.backup.cluster import look
 from trimq.cli.admin.session import Session
 from trimq.cli.admin.spread import Drain, Placement, even_shares, remove_group
@@ -23,6 +25,7 @@ from trimq.client.model import from_ms
 from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, BrokerError, NoRoute
 from trimq.message.names import LOGICAL_GROUP
+from trimq.message.record import Record
 from trimq.remoting.client import open_remoting_client
 from trimq.sim import SimSettings, Simulation, run_simulation
 from trimq.sim.cluster import CLIENT_IP, NAMESRV, SimClock
@@ -42,8 +45,8 @@ Q = Queue("T", LOGICAL_GROUP, 0)
 class Site:
     """A cluster whose topic T has one logical queue, in group A."""
 
-    def __init__(self, sim: Simulation, mq: Client) -> None:
-        self.sim, self.mq = sim, mq
+    def __init__(self, sim: Simulation, mq: Client, account: Credentials | None) -> None:
+        self.sim, self.mq, self.account = sim, mq, account
         self.session = Session(mq.instance.remoting, NAMESRV)
         self.api = BrokerApi(mq.instance)
 
@@ -60,6 +63,8 @@ class Site:
     async def read(self) -> list[tuple[int, int]]:
         """Offset and number of each message."""
         async with self.sim.client() as mq, mq.pull() as reader:
+            if self.account is not None:
+                mq.instance.remoting.log_in(self.account)
             return [(each.offset, int(each.body)) async for each in reader.iterate("T")]
 
     async def ask(self, group: str, code: int, ext: dict[str, str], body: bytes = b"") -> Command:
@@ -74,7 +79,7 @@ class Site:
 def run(test: Callable[[Site], Awaitable[None]], nodes: int = 1, account: Credentials | None = None) -> None:
     async def scenario(sim: Simulation) -> None:
         async with sim.client() as mq:
-            site = Site(sim, mq)
+            site = Site(sim, mq, account)
             if account is not None:
                 site.session.log_in(account.user, account.secret)
             await trio.sleep(1)
@@ -277,6 +282,66 @@ async def test_only_a_drained_group_is_removed_and_the_others_go_on(site: Site) 
     assert await site.read() == [(1, 1)]
 
 
+@pytest.mark.parametrize("account", [None, Credentials("inner", "s3cret-of-inner")], ids=["open", "accounts"])
+def test_what_waits_follows_its_queue(account: Credentials | None) -> None:
+    async def check(_: Received) -> Outcome:
+        return Outcome.UNKNOWN
+
+    async def test(site: Site) -> None:
+        async with site.mq.producer("P", check=check) as producer:
+            await producer.send(Message(topic="T", body=b"0", delay_level=1))
+            await producer.send(Message(topic="T", body=b"3", delay=timedelta(seconds=10)))
+            recalled = await producer.send(Message(topic="T", body=b"-1", delay=timedelta(seconds=10)))
+            early, dropped = (producer.transaction(Message(topic="T", body=body)) for body in (b"2", b"-2"))
+            await early.begin()
+            await dropped.begin()
+            await trio.sleep(1)
+            await site.place(B)
+            await site.place(C)
+            await site.mq.instance.routes.refresh("T")
+            async with producer.transaction(Message(topic="T", body=b"1")):
+                pass
+            await early.commit()
+            await dropped.rollback()
+            assert await producer.recall(recalled)
+        drain = await Drain.of(site.session, A)
+        await trio.sleep(1)
+        assert await site.read() == [(n, n) for n in range(3)]
+        assert "delayed messages" in (await drain.left())[-1]
+        await trio.sleep(10)
+        assert await site.read() == [(n, n) for n in range(4)]
+        await site.api.commit("G", Q, 4)
+        assert await drain.left() == []
+
+    run(test, account=account)
+
+
+def test_a_courier_that_dies_brings_nothing_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    bring = Courier._bring
+
+    async def hangs(self: Courier, record: Record, pieces: Any, *, again: bool) -> None:
+        await bring(self, record, pieces, again=again)
+        if record.body == b"1" and not again:
+            await trio.sleep_forever()
+
+    async def test(site: Site) -> None:
+        due = from_ms(SimClock().wall_ms() + 3000)
+        async with site.mq.producer() as producer:
+            for number in range(3):
+                await producer.send(Message(topic="T", body=b"%d" % number, at=due))
+        await site.place(B)
+        await trio.sleep(4)
+        assert len(await site.read()) == 2
+        await site.place(C)
+        await site.sim.nodes[0].kill()
+        await site.sim.heal()
+        await trio.sleep(5)
+        assert await site.read() == [(n, n) for n in range(3)]
+
+    monkeypatch.setattr(Courier, "_bring", hangs)
+    run(test)
+
+
 def test_the_next_leader_finishes_a_move_that_was_broken_off(monkeypatch: pytest.MonkeyPatch) -> None:
     async def unreachable(*_: object) -> bool:
         raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "the new home does not answer")
@@ -368,12 +433,6 @@ async def test_a_piece_that_cannot_be_read_is_an_error_and_not_skipped(site: Sit
 @simulated
 async def test_what_logical_queues_cannot_do_is_refused(site: Site) -> None:
     async with site.mq.producer() as producer:
-        for waits in (
-            Message(topic="T", body=b"0", delay_level=1),
-            Message(topic="T", body=b"0", delay=timedelta(hours=1)),
-        ):
-            with pytest.raises(BadRequest, match="no delayed or transactional"):
-                await producer.send(waits)
         with pytest.raises(BadRequest, match="no atomic sends"):
             await producer.send_atomic([Message(topic="T", body=b"0")])
     with pytest.raises(BadRequest, match="cannot be popped"):
@@ -385,7 +444,7 @@ async def test_what_logical_queues_cannot_do_is_refused(site: Site) -> None:
     pop = dict.fromkeys(("queueId", "pollTime", "bornTime", "initMode"), "0")
     resize = CreateTopicHeader(topic="T", read_queue_nums=8, write_queue_nums=8, perm=6)
     for code, ext, body, why in (
-        (send.code, send.ext | {"i": "TRAN_MSG\x01true\x02"}, b"0", "no delayed or transactional"),
+        (send.code, send.ext | {"i": "TIMER_DEL_UNIQKEY\x01x\x02"}, b"0", "recall it"),
         (send.code, send.ext | {"pid": "1", "pe": "0", "ps": "0", "pf": "0"}, b"0", "upgrade it"),
         (send.code, send.ext | {"e": "1"}, b"0", "logical queues 0 to 0"),
         (

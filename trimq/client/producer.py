@@ -37,6 +37,7 @@ from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.message.names import LOGICAL_GROUP
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command
+from trimq.wire.headers.transaction import read_handle
 
 __all__ = ["Producer", "ProducerStatistics", "SendStream", "open_producer"]
 
@@ -254,7 +255,8 @@ class Producer:
         if not receipt.recall_handle:
             raise BadRequest(f"message {receipt.id} cannot be recalled: it was sent without `delay` and `at`")
         api = BrokerApi(self._instance)
-        return await api.recall(receipt.queue.group, receipt.queue.topic, receipt.recall_handle, self.group)
+        group = read_handle(receipt.recall_handle)[1] if receipt.queue.group == LOGICAL_GROUP else receipt.queue.group
+        return await api.recall(group, receipt.queue.topic, receipt.recall_handle, self.group)
 
     def transaction(self, message: Message, /, *, queue: Queue | None = None) -> Transaction:
         """A message that becomes visible only when the block is left without an exception: see `trimq.Transaction`.

@@ -72,7 +72,7 @@ class Transaction:
         self._half: Receipt | None = None
         self._outcome: Outcome | None = None
         self.receipt: Receipt | None = None
-        """Where the message lies, once it is committed (with brokers of ours; else None)."""
+        """Where the message lies, once it is committed (in plain queues of our brokers; else None)."""
 
     @property
     def id(self) -> str:
@@ -114,7 +114,8 @@ class Transaction:
     async def _end(self, outcome: Outcome) -> None:
         half = self._decide(outcome)
         try:
-            answer = await end_half(self._instance, half.queue.group, self._producer_group, half, outcome)
+            group = await self._instance.routes.find_home(half.queue)
+            answer = await end_half(self._instance, group, self._producer_group, half, outcome)
         except TrimqError as error:
             raise SendUnknown(
                 f"{outcome.name.lower()} of message {self.id} was not confirmed: {error.message}",

@@ -19,6 +19,7 @@ __all__ = [
     "MAX_TOPIC_BYTES",
     "RESERVED_TOPICS",
     "RETRY_PREFIX",
+    "TRANSIT_TOPIC",
     "BadName",
     "check_group",
     "check_name",
@@ -38,6 +39,8 @@ __all__ = [
 
 LOGICAL_GROUP: Final = "__syslo__global__"
 """Stands for the replica group in the name of a logical queue, wherever that is at the moment."""
+TRANSIT_TOPIC: Final = "rmq_sys_transit"
+"""Holds what came due or was committed after its logical queue had moved, until the new home has it."""
 RETRY_PREFIX: Final = "%RETRY%"
 DLQ_PREFIX: Final = "%DLQ%"
 DEFAULT_TOPIC: Final = "TBW102"
@@ -56,6 +59,7 @@ RESERVED_TOPICS: Final[frozenset[str]] = frozenset(
         "SELF_TEST_TOPIC",
         "OFFSET_MOVED_EVENT",
         "rmq_sys_wheel_timer",
+        TRANSIT_TOPIC,
     }
 )
 """Topics that only the broker writes."""

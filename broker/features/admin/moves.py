@@ -27,7 +27,7 @@ import trio
 from broker.features.admin.topics import TopicAdmin
 from broker.features.consumer_groups import Leases
 from broker.features.feature import Feature, Peers, ReplicaContext
-from broker.features.logical_queues import Homes, LogicalQueues, succeeded
+from broker.features.logical_queues import AGAIN_S, Homes, LogicalQueues, succeeded
 from broker.features.registration import Registration
 from broker.features.repeat import schedules_of
 from broker.metadata.op_fields import I64_MAX, QUEUE_MAX
@@ -52,8 +52,6 @@ log = logging.getLogger(__name__)
 
 PIECES_MAX = 16_384
 """Of one topic in one group: every change writes them all."""
-AGAIN_S = 0.2
-"""Between two attempts at a hand-over."""
 TIDY_S = 10.0
 DECIDE_MS = 20_000
 """mqadmin has so long to say where the offsets go on ..."""
