@@ -153,10 +153,13 @@ def main(argv: Sequence[str] | None = None, *, surround: Surround = nullcontext)
         sys.exit(f"broker: {error}")
     warn_without_compiled_loops()
     seed = arguments.seed or f"{random.SystemRandom().getrandbits(128):032x}"
+    why = ""
     try:
         trio.run(_run, loaded, seed, surround)
     except* StartError as group:
-        sys.exit(f"broker: {first_cause(group)}")
+        why = str(first_cause(group))
+    if why:  # not above: early versions of Python 3.11 put what `except*` raises into a group
+        sys.exit(f"broker: {why}")
 
 
 if __name__ == "__main__":
