@@ -119,7 +119,7 @@ def resembling(
 
 def _lasting(properties: bytes) -> bytes:
     """Without what the broker decides anew for each attempt: a repeated delayed or half message is still the same."""
-    return without(properties, b"REAL_QID", b"TIMER_OUT_MS", *STAMPS)
+    return without(properties, b"REAL_QID", b"TIMER_OUT_MS", *STAMPS).removesuffix(b"\x02")  # Java 4.9 sends none
 
 
 def same_id(raw: Buffer, topic: bytes, uniq_key: bytes) -> Record | None:
