@@ -387,8 +387,8 @@ class LogicalQueues(Feature):
         super().__init__(replica)
         self._homes = homes
         self._serving = serving
-        self._last_sends: dict[tuple[str, str, int], trio.Event] = {}
-        """(Client, topic, queue) → set when the newest send has its place, and the next one may take its own."""
+        self._last_sends: dict[tuple[str, str, int, str], trio.Event] = {}
+        """(Client, topic, queue, step) → set when the newest send has its place, and the next one may take its own."""
         self._relays: set[Connection] = set()  # membership only
         """Over which other groups have passed sends on."""
         self.pulled: set[int] = set()  # membership only
@@ -404,7 +404,9 @@ class LogicalQueues(Feature):
         header = SendHeader.from_ext(request.ext)
         if "origin" in request.ext and isinstance(request.reply, Connection) and not request.reply.closed:
             self._relays.add(request.reply)
-        line = request.ext.get("origin", request.reply.peer), header.topic, header.queue_id
+        # A send may come back to a group that waits for its answer, so each step of its way has a line of its own.
+        step = f"{request.ext.get('hops')} {request.ext.get('lo')}"
+        line = request.ext.get("origin", request.reply.peer), header.topic, header.queue_id, step
         before, placed, came = self._last_sends.get(line), trio.Event(), trio.current_time()
         self._last_sends[line] = placed
 

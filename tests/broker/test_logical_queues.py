@@ -107,7 +107,7 @@ def foreign(number: int) -> Command:
         queue_id=0,
         sys_flag=0,
         born_timestamp=1,
-        properties=f"UNIQ_KEY\x01ID{number}\x02",
+        properties=f"UNIQ_KEY\x01ID{number}",  # without a separator at the end, as from Java 4.9
     )
     return Command(code=RequestCode.SEND_MESSAGE_V2, ext=header.to_short_ext(), body=b"%d" % number)
 
@@ -205,13 +205,14 @@ async def test_a_send_that_is_repeated_after_a_move_is_stored_once(site: Site) -
 
 @simulated
 async def test_a_client_that_knows_no_logical_queues_sees_plain_ones_at_any_group(site: Site) -> None:
+    await site.send([0])  # so the new home asks A, which has passed the send on, whether it is a repeat
     await site.place(B, C)
     answer = await site.session.ask_namesrv(RequestCode.GET_ROUTEINFO_BY_TOPIC, {"topic": "T"})
     queues = TopicRouteData.from_json(answer.body).queueDatas
     assert queues[0].brokerName == LOGICAL_GROUP
     assert [(each.readQueueNums, each.writeQueueNums) for each in queues] == [(2, 2), (0, 2), (0, 2)]
     await trio.sleep(1)
-    for number, group in enumerate((A, B, C)):
+    for number, group in enumerate((A, B, C), 1):
         send = foreign(number)
         ext = (await site.ask(group, send.code, send.ext, send.body)).ext
         assert (ext["queueId"], ext["queueOffset"]) == ("0", str(number))

@@ -101,7 +101,11 @@ def test_go_which_knows_no_logical_queues(cluster: LocalCluster, mqadmin: Tool, 
     assert set(read["bodies"]) == there.bodies
 
 
-async def test_ours_notices_nothing(cluster: LocalCluster, mqadmin: Tool) -> None:
+def test_ours_notices_nothing(cluster: LocalCluster, mqadmin: Tool) -> None:
+    trio.run(ours, cluster, mqadmin)
+
+
+async def ours(cluster: LocalCluster, mqadmin: Tool) -> None:
     sent: list[str] = []
     got: list[str] = []
     over = trio.Event()
