@@ -18,7 +18,6 @@ from broker.features.logical_queues import Courier
 from broker.metadata.state import GroupState
 from broker.server.request import Refused
 from trimq import Client, Message, Outcome, Queue, Received, Start, Tag
-from trimq.backup.cluster import look
 from trimq.cli.admin.session import Session
 from trimq.cli.admin.spread import Drain, Placement, even_shares, remove_group
 from trimq.client.model import from_ms
@@ -439,8 +438,6 @@ async def test_what_logical_queues_cannot_do_is_refused(site: Site) -> None:
     with pytest.raises(BadRequest, match="cannot be popped"):
         async with site.mq.pop("T", group="G"):
             pass
-    with pytest.raises(BadRequest, match="cannot be copied"):
-        await look(site.mq)
     send = foreign(0)
     pop = dict.fromkeys(("queueId", "pollTime", "bornTime", "initMode"), "0")
     resize = CreateTopicHeader(topic="T", read_queue_nums=8, write_queue_nums=8, perm=6)

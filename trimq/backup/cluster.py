@@ -1,6 +1,7 @@
 """What a cluster has beside its messages: topics, consumer groups, and where each group stands.
 
-A broker name has topics, groups and offsets of its own, so they are kept by broker name.
+A broker name has topics, groups and offsets of its own, so they are kept by broker name. Logical queues are kept
+under their own, `LOGICAL_GROUP`, wherever they are: another cluster spreads them over the groups that it has.
 """
 
 # ruff: noqa: RUF012  (msgspec gives each value a dict of its own)
@@ -14,11 +15,14 @@ from typing import Any
 import msgspec
 
 import trimq
+from trimq.cli.admin.session import Session
+from trimq.cli.admin.spread import Placement, even_shares, not_drained
 from trimq.client.connection import Instance, refusal
+from trimq.client.requests import BrokerApi
 from trimq.client.timing import side_by_side
-from trimq.errors import BadRequest
-from trimq.message.names import group_of_retry, is_reserved, is_system_group, is_system_topic
-from trimq.wire.body.base import Body, decode_body, encode_body
+from trimq.errors import BadRequest, NoRoute
+from trimq.message.names import LOGICAL_GROUP, group_of_retry, is_reserved, is_system_group, is_system_topic
+from trimq.wire.body.base import UNSET, Body, decode_body, encode_body
 from trimq.wire.body.route import TopicList
 from trimq.wire.body.stats import TopicStatsTable, read_consume_stats_list
 from trimq.wire.body.topic_config import KEEP_BYTES, KEEP_TIME, TopicConfig, TopicConfigTable
@@ -31,6 +35,7 @@ __all__ = [
     "Broker",
     "Span",
     "ask",
+    "behind",
     "belongs_to",
     "define",
     "is_ours",
@@ -84,7 +89,47 @@ class _Groups(Body, frozen=True, kw_only=True):
 async def look(mq: trimq.Client, only: Collection[str] = ()) -> dict[str, Broker]:
     """All broker names of a cluster; `only`: nothing but these topics, and the groups that read them."""
     groups = (await mq.admin.cluster()).groups
-    return {group.name: await _look_at(mq.instance, group.name, group.cluster, only) for group in groups}
+    logical = {
+        topic for group in groups for topic in (await _topics(mq.instance, group.name)).topicQueueMappingInfoMap or ()
+    }
+    placements = {topic: await _placement(mq, topic) for topic in sorted(logical) if belongs_to(topic, only)}
+    brokers = {group.name: await _look_at(mq.instance, group.name, group.cluster, only) for group in groups}
+    if placements:
+        brokers[LOGICAL_GROUP] = await _logical(mq, brokers, placements)
+    return brokers
+
+
+async def _logical(mq: trimq.Client, brokers: Mapping[str, Broker], before: Mapping[str, Placement]) -> Broker:
+    """The logical queues, with the offsets that it takes out of `brokers`. A move meanwhile would have hidden some."""
+    found = Broker(cluster=next(iter(brokers.values())).cluster)
+    for topic, placement in before.items():
+        last, now = ([chain[-1] for chain in each.chains.values()] for each in (placement, await _placement(mq, topic)))
+        if not last or last != now or any(piece.logicOffset < 0 for piece in now):
+            raise NoRoute(f"queues of {topic} are being moved", advice="run the command again in a moment")
+        config = placement.configs[last[0].bname]
+        found.topics[topic] = msgspec.structs.replace(
+            config, readQueueNums=len(last), writeQueueNums=len(last), mappingDetail=UNSET
+        )
+        for broker in brokers.values():
+            for group, read in broker.offsets.items():
+                if topic in read:
+                    found.offsets.setdefault(group, {}).setdefault(topic, {}).update(read.pop(topic))
+    for broker in brokers.values():
+        found.groups.update({group: config for group, config in broker.groups.items() if group in found.offsets})
+    return found
+
+
+async def _placement(mq: trimq.Client, topic: str) -> Placement:
+    return await Placement.of(Session(mq.instance.remoting, ";".join(mq.instance.namesrv.addresses)), topic)
+
+
+async def behind(mq: trimq.Client, name: str) -> list[str]:
+    """The replica groups that a broker name stands for."""
+    return [group.name for group in (await mq.admin.cluster()).groups] if name == LOGICAL_GROUP else [name]
+
+
+async def _topics(instance: Instance, name: str) -> TopicConfigTable:
+    return TopicConfigTable.from_json(await _ask(instance, name, RequestCode.GET_ALL_TOPIC_CONFIG))
 
 
 async def _look_at(instance: Instance, name: str, cluster: str, only: Collection[str]) -> Broker:
@@ -98,14 +143,9 @@ async def _look_at(instance: Instance, name: str, cluster: str, only: Collection
                     offsets.setdefault(group, {}).setdefault(mq.topic, {})[mq.queueId] = found.consumerOffset
     settings = decode_body(await _ask(instance, name, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG), _Groups)
     own = TopicList.from_json(await _ask(instance, name, RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)).topicList
-    topics = TopicConfigTable.from_json(await _ask(instance, name, RequestCode.GET_ALL_TOPIC_CONFIG))
-    if logical := [topic for topic in topics.topicQueueMappingInfoMap or () if belongs_to(topic, only)]:
-        raise BadRequest(
-            f"topics with logical queues cannot be copied: {', '.join(sorted(logical))}",
-            advice="name the other topics with --topic",
-        )
+    topics = await _topics(instance, name)
     table = topics.topicConfigTable
-    hidden = {*own, cluster, name}
+    hidden = {*own, cluster, name, *(topics.topicQueueMappingInfoMap or ())}
     return Broker(
         cluster=cluster,
         topics={
@@ -157,6 +197,10 @@ async def spans(mq: trimq.Client, brokers: Mapping[str, Broker]) -> list[Span]:
 
     async def one(place: tuple[str, str]) -> list[Span]:
         name, topic = place
+        if name == LOGICAL_GROUP:
+            api, count = BrokerApi(mq.instance), brokers[name].topics[topic].readQueueNums
+            queues = [trimq.Queue(topic, name, number) for number in range(count)]
+            return [Span(topic, name, q.id, await api.first_offset(q), await api.end_offset(q)) for q in queues]
         body = await _ask(mq.instance, name, RequestCode.GET_TOPIC_STATS_INFO, topic=topic)
         table = TopicStatsTable.from_json(body).offsetTable
         return [Span(topic, name, queue.queueId, at.minOffset, at.maxOffset) for queue, at in table.items()]
@@ -168,7 +212,10 @@ async def spans(mq: trimq.Client, brokers: Mapping[str, Broker]) -> list[Span]:
 async def define(mq: trimq.Client, name: str, broker: Broker) -> None:
     """Make the topics and consumer groups that a broker does not have; topics can be written until `restrict`."""
     instance = mq.instance
-    table = TopicConfigTable.from_json(await _ask(instance, name, RequestCode.GET_ALL_TOPIC_CONFIG)).topicConfigTable
+    if name == LOGICAL_GROUP:
+        await _define_logical(mq, broker)
+        return
+    table = (await _topics(instance, name)).topicConfigTable
 
     async def topic(config: TopicConfig) -> None:
         await _put_topic(instance, name, config, WRITABLE)
@@ -190,15 +237,44 @@ async def define(mq: trimq.Client, name: str, broker: Broker) -> None:
     await side_by_side(group, new, most=AT_ONCE)
 
 
+async def _define_logical(mq: trimq.Client, broker: Broker) -> None:
+    groups = await behind(mq, LOGICAL_GROUP)
+    if not all([await is_ours(mq, group) for group in groups]):
+        raise BadRequest(
+            f"topics with logical queues go to trimq brokers only: {', '.join(broker.topics)}",
+            advice="name the other topics with --topic",
+        )
+    for topic, config in broker.topics.items():
+        placement = await _placement(mq, topic)
+        if len(placement.chains) < config.writeQueueNums:
+            takers = await not_drained(placement.session, groups)
+            placement.check(takers)
+            await placement.change(even_shares(placement.homes, config.writeQueueNums, takers))
+        for group, own in (await _by_group(mq, config)).items():
+            await _put_topic(mq.instance, group, own, WRITABLE)
+        await mq.instance.routes.refresh(topic)
+    for group in groups:
+        await define(mq, group, Broker(cluster=broker.cluster, groups=broker.groups))
+
+
+async def _by_group(mq: trimq.Client, config: TopicConfig) -> dict[str, TopicConfig]:
+    """These settings of a topic with logical queues, with the physical queues that each of its groups has."""
+    return {
+        group: msgspec.structs.replace(config, readQueueNums=own.readQueueNums, writeQueueNums=own.writeQueueNums)
+        for group, own in (await _placement(mq, config.topicName)).configs.items()
+    }
+
+
 async def restrict(mq: trimq.Client, name: str, broker: Broker) -> None:
     """Give topics the permission and the limits that they had, which would have been in the way of the copy."""
     for config in broker.topics.values():
         limited = any(config.attributes.get(key, "-1") != "-1" for key in _LIMITS)
-        if limited and not await is_ours(mq, name):
+        if limited and name != LOGICAL_GROUP and not await is_ours(mq, name):
             log.warning("%s is no trimq broker: %s has no limits of its own there", name, config.topicName)
             limited = False
         if config.perm != WRITABLE or limited:
-            await _put_topic(mq.instance, name, config, config.perm, limited=limited)
+            for group, own in (await _by_group(mq, config) if name == LOGICAL_GROUP else {name: config}).items():
+                await _put_topic(mq.instance, group, own, config.perm, limited=limited)
 
 
 async def _put_topic(instance: Instance, broker: str, config: TopicConfig, perm: int, *, limited: bool = False) -> None:

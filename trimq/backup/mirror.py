@@ -23,11 +23,12 @@ import anyio.to_thread
 import msgspec
 
 import trimq
-from trimq.backup.cluster import Broker, Span, define, look, restrict, set_offsets, spans
+from trimq.backup.cluster import Broker, Span, behind, define, look, restrict, set_offsets, spans
 from trimq.backup.restore import OPTIONS, Copy, ids_from, pair, unique_id
 from trimq.backup.waiting import Waiting
 from trimq.client.producer import Producer, open_producer
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
+from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import Record, unpack_records
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -199,7 +200,7 @@ class Mirror:
     async def _survey(self) -> tuple[Mapping[str, Broker], list[Span]]:
         """What the source has now; in the order in which messages move, so that none passes unseen."""
         brokers = await look(self._source, self._topics)
-        if gone := sorted(self._pairs.keys() - brokers.keys()):
+        if gone := sorted(self._pairs.keys() - brokers.keys() - {LOGICAL_GROUP}):
             raise NoRoute(f"{', '.join(gone)} of the source is not registered any more", advice="start it again")
         waiting = [Waiting(self._source, name) for name in brokers]
         self._undecided = sum([await each.undecided() for each in waiting])
@@ -280,7 +281,8 @@ class Mirror:
     async def _has_members(self, group: str, broker: str) -> bool:
         ext = ConsumerConnectionHeader(consumer_group=group).to_ext()
         asked = Command(code=RequestCode.GET_CONSUMER_CONNECTION_LIST, ext=ext)
-        return (await self._target.instance.call(broker, asked)).code == ResponseCode.SUCCESS
+        answers = [await self._target.instance.call(name, asked) for name in await behind(self._target, broker)]
+        return any(answer.code == ResponseCode.SUCCESS for answer in answers)
 
     # Notes
 

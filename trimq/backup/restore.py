@@ -32,6 +32,7 @@ from trimq.client.timing import side_by_side
 from trimq.errors import BadRequest, NotStored, SendUnknown, TrimqError
 from trimq.message.compression import decompress
 from trimq.message.ids import offset_message_id
+from trimq.message.names import LOGICAL_GROUP
 from trimq.message.properties import DELAYS, MARKS, append, get
 from trimq.message.record import Record, unpack_record, unpack_records
 from trimq.message.sysflag import COMPRESSED
@@ -149,6 +150,8 @@ def pair(source: Sequence[str], there: Sequence[str], chosen: Mapping[str, str])
 
     Raises `BadRequest` where that leaves one over.
     """
+    if LOGICAL_GROUP in source:
+        return {**pair([name for name in source if name != LOGICAL_GROUP], there, chosen), LOGICAL_GROUP: LOGICAL_GROUP}
     pairs = {name: chosen.get(name, name) for name in source}
     if not chosen and not set(source) & set(there):
         pairs = dict(zip(sorted(source), sorted(there), strict=False))

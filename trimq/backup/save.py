@@ -36,6 +36,7 @@ from trimq.backup.cluster import Span, belongs_to, look, spans
 from trimq.backup.waiting import Waiting
 from trimq.client.timing import side_by_side
 from trimq.errors import BadInput, BadRequest, NoRoute
+from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import iter_records
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION
 
@@ -220,7 +221,7 @@ def check(folder: Path, moved: Moved, topics: Sequence[str] = ()) -> Saved:
         size += path.stat().st_size
     return Saved(
         begun=manifest.begun,
-        brokers=sorted(manifest.brokers),
+        brokers=sorted(manifest.brokers.keys() - {LOGICAL_GROUP}),
         topics=len({topic for broker in manifest.brokers.values() for topic in broker.topics}),
         groups=len({group for broker in manifest.brokers.values() for group in broker.groups}),
         messages=manifest.messages,

@@ -10,12 +10,15 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Container
 
+import anyio
 import msgspec
 
 import trimq
-from trimq.backup.cluster import AT_ONCE, ask, is_ours
+from trimq.backup.cluster import AT_ONCE, ask, behind, is_ours
+from trimq.client.connection import refusal
 from trimq.client.timing import side_by_side
-from trimq.errors import BadInput
+from trimq.errors import BadInput, NoRoute
+from trimq.message.names import LOGICAL_GROUP, TRANSIT_TOPIC
 from trimq.message.properties import get
 from trimq.message.record import Record, iter_records
 from trimq.wire.body import fastjson
@@ -29,6 +32,8 @@ from trimq.wire.command import Command
 __all__ = ["Waiting", "destination"]
 
 LEVELS_TOPIC = "SCHEDULE_TOPIC_XXXX"
+TRANSIT_S = 10.0
+"""So long a group may bring none of its messages in transit home."""
 HALVES = {"topic": "RMQ_SYS_TRANS_HALF_TOPIC", "queueId": "0"}
 
 
@@ -55,7 +60,7 @@ def _topic(properties: bytes) -> str:
 
 
 class Waiting:
-    """What waits at one broker name."""
+    """What waits at one broker name. What waits for logical queues is counted by the groups that took it."""
 
     def __init__(self, mq: trimq.Client, broker: str) -> None:
         self._mq = mq
@@ -65,6 +70,8 @@ class Waiting:
 
     async def count(self) -> int:
         """How many wait for their time at most, of all topics."""
+        if self._broker == LOGICAL_GROUP:
+            return sum([len(await each._in_transit()) for each in await self._groups()])
         levels = sum(map(len, (await self._levels()).values()))
         if await is_ours(self._mq, self._broker):
             return levels + TimerList.from_json((await self._ask(RequestCode.LIST_TIMERS, maxNum="1")).body).waiting
@@ -72,6 +79,8 @@ class Waiting:
 
     async def undecided(self) -> int:
         """Open transactions of all topics. Apache's brokers count a decided one until their next check."""
+        if self._broker == LOGICAL_GROUP:
+            return 0
         ours = await self._try(RequestCode.LIST_TRANSACTIONS)
         if ours is not None:
             return TransactionList.from_json(ours.body).open
@@ -81,6 +90,13 @@ class Waiting:
 
     async def read(self, reader: trimq.PullConsumer, topics: Container[str]) -> AsyncIterator[bytes]:
         """The record of each message for these topics that waits now, and still does when this ends; some more."""
+        if self._broker == LOGICAL_GROUP:
+            for group in await self._groups():
+                async for record in group.read(reader, topics):
+                    yield record
+                self.unread += group.unread
+                await group._arrived()
+            return
         for number, offsets in (await self._levels()).items():
             queue, at = trimq.Queue(LEVELS_TOPIC, self._broker, number), offsets.start
             while at < offsets.stop:
@@ -100,6 +116,33 @@ class Waiting:
         for at in range(0, len(known), AT_ONCE):
             for record in await side_by_side(self._record, known[at : at + AT_ONCE], most=AT_ONCE):
                 yield record
+
+    async def _groups(self) -> list[Waiting]:
+        return [Waiting(self._mq, name) for name in await behind(self._mq, self._broker)]
+
+    async def _in_transit(self) -> range:
+        """Offsets of the messages that have waited here, and are on their way to another group."""
+        command = Command(code=RequestCode.GET_TOPIC_STATS_INFO, ext={"topic": TRANSIT_TOPIC})
+        answer = await self._mq.instance.call(self._broker, command)
+        if answer.code == ResponseCode.TOPIC_NOT_EXIST:
+            return range(0)
+        if answer.code != ResponseCode.SUCCESS:
+            raise refusal(answer, self._broker)
+        (row,) = TopicStatsTable.from_json(answer.body).offsetTable.values()
+        return range(row.minOffset, row.maxOffset)
+
+    async def _arrived(self) -> None:
+        """Wait until what is in transit now is in its queues."""
+        left, since = await self._in_transit(), anyio.current_time()
+        while left:
+            await anyio.sleep(0.1)
+            if (start := (await self._in_transit()).start) > left.start:
+                left, since = range(start, left.stop), anyio.current_time()
+            elif anyio.current_time() - since > TRANSIT_S:
+                raise NoRoute(
+                    f"{len(left)} messages of {self._broker} do not reach their logical queues",
+                    advice="its log says why",
+                )
 
     async def _record(self, position: int) -> bytes:
         return (await self._ask(RequestCode.VIEW_MESSAGE_BY_ID, offset=str(position))).body

@@ -25,7 +25,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import CreateTopicHeader
 from trimq.wire.headers.group import RemoveGroupHeader
 
-__all__ = ["Drain", "Placement", "drain", "even_shares", "remove", "remove_group", "topic"]
+__all__ = ["Drain", "Placement", "drain", "even_shares", "not_drained", "remove", "remove_group", "topic"]
 
 _READ, _WRITE = 4, 2
 AGAIN_S = 0.25
@@ -56,7 +56,7 @@ async def _leaders(session: Session) -> dict[str, str]:
     return {name: leader_of(each) or min(each.brokerAddrs.values()) for name, each in groups}
 
 
-async def _not_drained(session: Session, groups: Sequence[str]) -> list[str]:
+async def not_drained(session: Session, groups: Sequence[str]) -> list[str]:
     """Every group has a topic of its own name. That is read only where the group is to take no messages."""
     routes = {group: await session.route(group) for group in sorted(groups)}
     return [
@@ -178,7 +178,7 @@ class Drain:
         cluster = known[group].cluster
         others = [
             name
-            for name in to or await _not_drained(session, list(known))
+            for name in to or await not_drained(session, list(known))
             if name != group and known[name].cluster == cluster
         ]
         if not others:
@@ -333,7 +333,7 @@ def spread(
             clusters = (await session.cluster(cluster)).clusterAddrTable
             if not groups and cluster is None and len(clusters) > 1:
                 raise NoRoute(f"there are {len(clusters)} clusters: {', '.join(clusters)}", advice="choose one with -c")
-            chosen = groups or await _not_drained(session, clusters[cluster] if cluster else list(placement.leaders))
+            chosen = groups or await not_drained(session, clusters[cluster] if cluster else list(placement.leaders))
             placement.check(chosen)
             await _carry_out(placement, even_shares(placement.homes, queues or has, chosen), yes, as_json)
 
