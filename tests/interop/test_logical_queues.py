@@ -82,6 +82,22 @@ def test_java_keeps_its_order(module: str, cluster: LocalCluster, mqadmin: Tool,
             assert list(dict.fromkeys(got)) == list(dict.fromkeys(order))
 
 
+@pytest.mark.parametrize("module", ["client5", "client4"])
+def test_javas_transactions_end_in_the_group_that_has_them(
+    module: str, cluster: LocalCluster, mqadmin: Tool, tmp_path: Path
+) -> None:
+    """Of three, one is committed, one rolled back, and one left to the check, which comes after a move."""
+    with java_home.driver(module, cluster.namesrv_address, tmp_path) as java:
+        program = java.start("transactions", topic=TOPIC, count=60, seconds=100)
+        program.until("sent", 60, lambda each: each["count"] >= 30)
+        mqadmin(f"remappingStaticTopic -b {cluster.groups[1]}")
+        program.done(150)
+        there = stored(cluster.namesrv_address, TOPIC)
+        assert there.bodies == {f"body-{n}" for n in range(60) if n % 3 != 1}
+        assert not there.twice_in_one_group
+        assert {each["number"] % 3 for each in program.of("checked")} == {2}
+
+
 def test_go_which_knows_no_logical_queues(cluster: LocalCluster, mqadmin: Tool, tmp_path: Path) -> None:
     try:
         command = next(client for client in CLIENTS if "(Go)" in client.name).command()

@@ -14,9 +14,11 @@ from __future__ import annotations
 
 import argparse
 import ast
+import multiprocessing
 import sys
 import zlib
-from collections.abc import Callable
+from collections import Counter
+from contextlib import nullcontext
 from dataclasses import replace
 
 from tests.sim.campaign import ENOUGH_SEEDS, FAULT_S, Campaign, run_campaign
@@ -30,6 +32,8 @@ from tests.sim.shrink import changes_of, rule_of, shrink
 CI_FIXED_SEEDS = 12
 CI_NEW_SEEDS = 12
 CI_FAULT_S = 8.0
+MOVES_FAULT_S = 8.0
+"""A second with moves costs several times as much as another."""
 SHRUNK_MAX = 3
 """So many failing seeds are made smaller; the others are only named."""
 
@@ -39,7 +43,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=ENOUGH_SEEDS, help="at least so many seeds")
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--hours", type=float, default=0.0, help="go on for so many simulated hours at least")
-    parser.add_argument("--fault-seconds", type=float, default=FAULT_S, help="length of a seed's fault phase")
+    parser.add_argument("--fault-seconds", type=float, help="length of a seed's fault phase")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--ci", metavar="NAME", help="the share of a CI run: fixed seeds, and new ones drawn from NAME")
     parser.add_argument("--planted", action="store_true", help="look for every planted bug")
@@ -54,15 +58,18 @@ def main() -> int:
     asked = parser.parse_args()
     if asked.seeds < 1 or asked.jobs < 1:
         parser.error("--seeds and --jobs must be at least 1")
+    if asked.fault_seconds is None:
+        asked.fault_seconds = MOVES_FAULT_S if asked.moves else FAULT_S
     if asked.planted:
         return print_table(asked.jobs, asked.only)
     if asked.ci is not None:
         return _ci(asked.ci, asked.jobs)
     load = with_moves if asked.moves else with_compaction if asked.compaction else None
     if load or asked.change or asked.verbose:
-        return _single(
-            asked.first_seed, asked.seeds, asked.fault_seconds, asked.change, verbose=asked.verbose, load=load
-        )
+        drawn = [draw_plan(asked.first_seed + number, asked.fault_seconds) for number in range(asked.seeds)]
+        plans = [_changed(load(plan) if load else plan, asked.change) for plan in drawn]
+        states = (*Compaction.states, *(Moves.states if asked.moves else Compaction.rare)) if load else ()
+        return _single(plans, states, asked.jobs, verbose=asked.verbose)
     campaign = run_campaign(
         first_seed=asked.first_seed,
         seeds=asked.seeds,
@@ -89,28 +96,25 @@ def _ci(name: str, jobs: int) -> int:
     return status
 
 
-def _single(
-    first_seed: int,
-    seeds: int,
-    fault_s: float,
-    changes: list[str],
-    *,
-    verbose: bool,
-    load: Callable[[Plan], Plan] | None,
-) -> int:
-    """Runs with a trace or a changed plan: no campaign, no ledger, but the digest."""
-    status = 0
-    for seed in range(first_seed, first_seed + seeds):
-        plan = draw_plan(seed, fault_s)
-        plan = _changed(load(plan) if load else plan, changes)
-        result = simulate(plan, keep=sys.stdout.write if verbose else None)
-        print(f"plan: {plan}")
-        _tell(result)
-        if load:
-            states = (*Compaction.states, *(Moves.states if load is with_moves else Compaction.rare))
-            print(*(f"  {state}: {result.reached[state]}" for state in states), flush=True)
-        status = status or (1 if result.violations else 0)
-    return status
+def _single(plans: list[Plan], states: tuple[str, ...], jobs: int, *, verbose: bool) -> int:
+    """Runs with a trace or a changed plan: no campaign, no ledger, but the digests, and the sums of `states`."""
+    reached: Counter[str] = Counter()
+    failed = []
+    with multiprocessing.get_context("spawn").Pool(jobs) if jobs > 1 and not verbose else nullcontext() as pool:
+        results = pool.imap(_run, plans) if pool else (_run(plan, verbose=verbose) for plan in plans)
+        for plan, result in zip(plans, results, strict=True):
+            print(f"plan: {plan}")
+            _tell(result)
+            reached.update(result.reached, kills=result.kills)
+            failed += [plan.seed] if result.violations else []
+    if states:
+        print("reached: " + ", ".join(f"{state} {reached[state]}" for state in (*states, "kills")))
+        print(f"{len(plans)} seeds, with violations: {failed or 'none'}")
+    return 1 if failed else 0
+
+
+def _run(plan: Plan, *, verbose: bool = False) -> Result:
+    return replace(simulate(plan, keep=sys.stdout.write if verbose else None), history=None)
 
 
 def _changed(plan: Plan, changes: list[str]) -> Plan:

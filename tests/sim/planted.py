@@ -47,7 +47,7 @@ from tests.raft.core import planted as core_bugs
 from tests.raft.core.checker import Violation
 from tests.raft.core.fuzz import run_seed
 from tests.sim.bug import SEEDS_MAX, Bug, find, replaced
-from tests.sim.features.planted import FEATURE_BUGS
+from tests.sim.features.planted import FEATURE_BUGS, MOVE_BUGS
 from tests.sim.plan import Plan
 from tests.sim.world import World
 from trimq.client.options import ProducerOptions
@@ -448,6 +448,7 @@ BUGS: tuple[Bug, ...] = (
     ),
     Bug("pop: a group begins where memory says", ("slow link",), patch=_begins_by_memory, fault_s=1.0),
     *FEATURE_BUGS,
+    *MOVE_BUGS,
 )
 
 

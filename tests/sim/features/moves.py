@@ -2,20 +2,22 @@
 
 Beside what `Ordered` judges, a second topic takes bursts and is read whole in the end: every acknowledged message is
 there once, at the offset of its receipt, in the order of the calls. That one is never released from a drained group.
+It also takes delayed and transactional messages, whose queues may move while they wait: each has to arrive once.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AsyncExitStack
+from datetime import timedelta
 from typing import Any, ClassVar
 
 import trio
 
 from tests.sim.features.ordered import Ordered
 from tests.sim.world import NAMESRV, World
-from trimq import Message, Producer, Queue, Receipt, Received
+from trimq import Message, Outcome, Producer, Queue, Receipt, Received
 from trimq.cli.admin.session import Session
 from trimq.cli.admin.spread import Drain, Placement, even_shares
 from trimq.sim.cluster import CLIENT_IP
@@ -28,7 +30,7 @@ QUEUES = 2
 
 class Moves(Ordered):
     name: ClassVar[str] = "moves"
-    states: ClassVar[tuple[str, ...]] = ("queue moved", "move broken off", "group drained")
+    states: ClassVar[tuple[str, ...]] = ("queue moved", "move broken off", "group drained", "message waited")
     broker: ClassVar[Mapping[str, Any]] = {"admin_allow": (CLIENT_IP,)}
 
     def __init__(self, world: World, stack: AsyncExitStack) -> None:
@@ -36,6 +38,7 @@ class Moves(Ordered):
         self._receipts: dict[int, Receipt] = {}
         self._repeated: set[int] = set()  # membership only
         self._count = 0
+        self._waited: list[bytes] = []
         self._found: list[Received] = []
 
     async def open(self) -> None:
@@ -63,6 +66,7 @@ class Moves(Ordered):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(super().run, readers)
             nursery.start_soon(self._bursts)
+            nursery.start_soon(self._waits)
             nursery.start_soon(self._operate, self.topic)
             nursery.start_soon(self._operate, BURSTS)
 
@@ -90,6 +94,38 @@ class Moves(Ordered):
                         burst.start_soon(self._send, producer, rng.choice(queues), rng.choice((0.3, 10.0)))
                         await trio.sleep(rng.random() * 0.01)
 
+    async def _waits(self) -> None:
+        """Their numbers are negative. Each is sent once, and owed only if that was acknowledged."""
+        rng, number = self.rng("waits"), 0
+
+        async def check(_: Received) -> Outcome:
+            return Outcome.UNKNOWN
+
+        async def done(step: Callable[[], Awaitable[None]]) -> bool:
+            await step()
+            return True
+
+        async with self.mq.producer("sim-waits", check=check) as producer:
+            while await self.pause(rng):
+                number -= 1
+                body, wait_s = b"%d" % number, rng.uniform(0.1, 2.0)
+                if rng.random() < 0.7:
+                    if await self.tried(
+                        producer.send, Message(topic=BURSTS, body=body, delay=timedelta(seconds=wait_s))
+                    ):
+                        self._waited.append(body)
+                    continue
+                transaction = producer.transaction(Message(topic=BURSTS, body=body))
+                if await self.tried(done, transaction.begin):
+                    await trio.sleep(wait_s)
+                    if await self.tried(done, transaction.commit):
+                        self._waited.append(body)
+        self.reached("message waited", len(self._waited))
+
+    def _late(self) -> list[bytes]:
+        found = {each.body for each in self._found}
+        return [body for body in self._waited if body not in found]
+
     async def _send(self, producer: Producer, queue: Queue, patience_s: float) -> None:
         number, self._count = self._count, self._count + 1
         message, receipt = Message(topic=BURSTS, body=b"%d" % number), None
@@ -103,10 +139,15 @@ class Moves(Ordered):
         await super().finish()
         for topic in (self.topic, BURSTS):
             await self.firmly(Placement.of, self._session, topic)  # every move has ended, with one home
-        self._found = await self.read(self.mq, BURSTS)
+        for pause_s in (0, 2, 4, 8, 16):
+            self.catch_up()
+            await trio.sleep(pause_s)
+            self._found = await self.read(self.mq, BURSTS)
+            if not self._late():
+                break
 
     def judge(self) -> list[str]:
-        places = {int(each.body): (each.queue, each.offset) for each in self._found}
+        places = {int(each.body): (each.queue, each.offset) for each in self._found if int(each.body) >= 0}
         twice = [body for body, count in Counter(each.body for each in self._found).items() if count > 1]
         lost = [number for number, each in self._receipts.items() if places.get(number) != (each.queue, each.offset)]
         order = [(queue, number) for number, (queue, _) in places.items() if number not in self._repeated]
@@ -115,5 +156,6 @@ class Moves(Ordered):
             *super().judge(),
             *self.missing("twice", twice, "messages stored twice"),
             *self.missing("lost", lost, "messages not where their receipts say"),
+            *self.missing("lost", self._late(), "delayed or committed messages that never came"),
             *self.missing("swap", swapped, "messages not in the order of their sends"),
         ]

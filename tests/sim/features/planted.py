@@ -10,9 +10,11 @@ from typing import Any
 import msgspec
 import trio
 
+import broker.features.admin.moves
 import broker.features.delay
 import broker.filter.selection
 from broker.features import compaction
+from broker.features.admin.moves import Moves
 from broker.features.delay import ScheduleService
 from broker.features.offsets import OffsetResets
 from broker.features.request_reply import ReplyProcessor
@@ -25,7 +27,7 @@ from broker.metadata.locks import LockLeases, LockVerdict
 from broker.metadata.timers import TimerCancel
 from broker.store.message_store import MessageStore
 from tests.sim.bug import Bug, replaced
-from tests.sim.plan import with_compaction
+from tests.sim.plan import with_compaction, with_moves
 from trimq.client.assignment import Shares
 from trimq.client.delivery import Delivery
 from trimq.client.producer import Producer
@@ -34,7 +36,7 @@ from trimq.message import names, properties
 from trimq.message.tags import TagFilter
 from trimq.sim.deterministic import HOST
 
-__all__ = ["FEATURE_BUGS"]
+__all__ = ["FEATURE_BUGS", "MOVE_BUGS"]
 
 Patch = AbstractContextManager[Any]
 
@@ -251,6 +253,30 @@ def _keys_collide() -> Patch:
     return replaced(compaction, "_identity", lambda original: lambda head: bytes([original(head)[0] & 7]))
 
 
+# -- moves -------------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def _sealed_too_early() -> Any:
+    """A piece ends before the messages that are still on their way into it."""
+
+    def make(move: Any) -> Any:
+        async def moved(self: Moves, topic: str, away: Any, *, gap: bool) -> None:
+            info = await self._homes.topic(topic)
+            for queue in away.keys() & info.mapping.at_home.keys():
+                sizes[info.mapping.at_home[queue]] = self._store.queues.next_offset(info.open_key(queue))
+            await move(self, topic, away, gap=gap)
+
+        return moved
+
+    def early(real: Any) -> Any:
+        return lambda chain, size, *given, gap: real(chain, min(size, sizes.pop(chain, size)), *given, gap=gap)
+
+    sizes: dict[Any, int] = {}
+    with replaced(Moves, "_move", make), replaced(broker.features.admin.moves, "continued", early):
+        yield
+
+
 CHANGES = ("kill", "transfer")
 
 FEATURE_BUGS: tuple[Bug, ...] = (
@@ -291,4 +317,8 @@ FEATURE_BUGS: tuple[Bug, ...] = (
         change=with_compaction,
         fault_s=20.0,
     ),
+)
+
+MOVE_BUGS: tuple[Bug, ...] = (
+    Bug("moves: a seal misses messages in flight", ("slow disk",), patch=_sealed_too_early, change=with_moves),
 )
