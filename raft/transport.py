@@ -128,7 +128,7 @@ class PeerLink:
         """Set when a group's members change: who was refused may be welcome now, who was away may have come."""
 
     def review(self) -> None:
-        """A group has other members than before."""
+        """A group has other members than before, or has lost one."""
         self.reviewed.set()
         self.reviewed = trio.Event()
 
@@ -210,6 +210,8 @@ class Session:
         self.last_sent = self.last_received = now()
         self.broken = False
         self.all_refused = False
+        self.peer_stops = False
+        """Its last refusal was that of a group that ended, and may be back in a moment."""
         self.closing = False
         self.hellos: dict[str, dict[str, Any]] = {}  # what the peer's groups said, also of groups we do not have yet
         self.refused_groups: set[str] = set()  # membership only
@@ -758,7 +760,7 @@ class PeerTransport:
         finally:
             if link.session is session:
                 self._end(link, session)
-        if session.all_refused:
+        if session.all_refused and not session.peer_stops:
             return _Ended.REFUSED
         return _Ended.WORKED if session.broken else _Ended.CLOSED
 
@@ -768,9 +770,16 @@ class PeerTransport:
         groups = sorted(link.groups)
         link.groups.clear()
         for name in groups:
-            endpoint = self._endpoints.get(name)
-            if endpoint is not None:
-                endpoint.link_down(link.address)
+            self._lost(link, name)
+
+    def _lost(self, link: PeerLink, group: str) -> None:
+        """A group has lost a peer. It may need another that is back unnoticed: those are dialled now."""
+        endpoint = self._endpoints.get(group)
+        if endpoint is not None:
+            endpoint.link_down(link.address)
+        for other in self._links.values():
+            if other is not link and other.session is None:
+                other.review()
 
     async def _probe(self, link: PeerLink) -> None:
         """We do not dial this peer, but want to know whether its process is still there.
@@ -832,9 +841,7 @@ class PeerTransport:
         """The group does not use this session; without any group in agreement there is no point in keeping it."""
         if group in link.groups:
             link.groups.discard(group)
-            endpoint = self._endpoints.get(group)
-            if endpoint is not None:
-                endpoint.link_down(link.address)
+            self._lost(link, group)
         if not link.groups and all(name in session.refused_groups for name in link.wanted_by):
             session.all_refused = True
             session.closing = True
@@ -857,7 +864,8 @@ class PeerTransport:
             raise CodecError("a refusal is malformed")
         group, field, detail = header[1:]
         session.refused_groups.add(group)
-        if field != "group":
+        session.peer_stops = field == "group"
+        if not session.peer_stops:
             self._complain(link, group, Mismatch(field, f"refused by the peer: {detail}"))
         self._disagree(link, session, group)
 

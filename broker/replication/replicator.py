@@ -71,6 +71,8 @@ __all__ = ["GroupConfig", "Peer", "RaftReplicator", "open_group"]
 log = logging.getLogger(__name__)
 
 HARD_STATE_PATH = "hard-state"
+LINGER_S = 0.2
+"""A leader that stops waits so long for its successor to answer what came during the hand-over."""
 LONE_START_S = 1.0
 """A group of one leads at once, so its first clients need not meet it without a leader: its start waits so long."""
 
@@ -341,6 +343,9 @@ class RaftReplicator:
             await self._moved.wait()
         if self._group is not None and self.leads and self._turns.plain and len(self.replicas.voters) > 1:
             await self._turns.hand_over.leave(self._group, self.leader)
+            with trio.move_on_after(LINGER_S):
+                while not self.leads and (self.forwarder.parked_bytes or self.forwarder.in_flight_bytes):
+                    await self._moved.wait()
         await trio.lowlevel.checkpoint()
 
     # running
