@@ -512,7 +512,7 @@ class Routes:
             self._ask_soon(topic, ROUTE_EXPECTED_S)
 
     def moved(self, topic: str) -> None:
-        """A logical queue of a wanted topic is not where the route says: ask again at once."""
+        """A leader or a logical queue of a wanted topic is not where the route says: ask again at once."""
         young = self._young.get(topic)
         if topic in self._wanted and (young is None or young.pause > ROUTE_EXPECTED_S):
             self._ask_soon(topic, ROUTE_EXPECTED_S)

@@ -65,6 +65,9 @@ SILENT_S = 3.0
 RECOVERY_S = 1.0
 """How often a group in trouble is looked at while nothing is bound to it."""
 
+DETOUR_S = 30.0
+"""A leader that could not be reached is tried again after so long, while another replica passes requests on."""
+
 QUEUED_BYTES_MAX = 4 * 1024 * 1024
 """With so much unsent on the connection nothing more is encoded."""
 
@@ -158,6 +161,9 @@ class LaneDriver:
         """Connecting and paused: how long to wait."""
         self._pause_until = 0.0
         """Paused: until then; 0 when it is not."""
+        self._passed_over: tuple[str | None, int] | None = None
+        self._detour_until = self._doubt_at = 0.0
+        """Ready, at another replica: leader and term that did not serve; when it is tried, and the route asked for."""
         self._changing = False
         self._silent = False
         self._heard = 0.0
@@ -283,6 +289,8 @@ class LaneDriver:
             if not targets:
                 return
         addr = targets[0]
+        self._passed_over = self._view.leader, self._view.term
+        self._detour_until = anyio.current_time() + DETOUR_S
         self._hops += 1
         try:
             with anyio.fail_after(ATTEMPT_S):
@@ -444,15 +452,21 @@ class LaneDriver:
         slots = request.slots
         if len(ids) != len(slots):
             ids = ids[:1] * len(slots)
-        leader = ext.get("leaderAddr")
-        if leader is not None and self._link is link:
-            leader = self._instance.namesrv.advertised.get(leader, leader)
-            if leader != link.addr and leader == self._view.leader:
-                self._changing = True
+        if self._link is link and self._view.leader != link.addr:
+            self._end_detour(queue.topic)
         stored = Stored(queue, first, status, duplicate, at, ids, link.addr, ext.get("recallHandle", ""))
         for place, slot in enumerate(slots):
             slot.place = place
             slot.settle(stored)
+
+    def _end_detour(self, topic: str) -> None:
+        """This replica may only pass our requests on: change to the leader, unless that is the one which failed us."""
+        view, now = self._view, anyio.current_time()
+        if view.leader is not None and ((view.leader, view.term) != self._passed_over or now >= self._detour_until):
+            self._changing = True
+        elif now >= self._doubt_at:
+            self._doubt_at = now + RECOVERY_S
+            self._instance.routes.moved(topic)
 
     def _stored_together(self, link: Link, request: Request, answer: Command) -> None:
         duplicate = answer.ext.get("dup") in ("1", "true")
