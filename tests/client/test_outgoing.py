@@ -64,14 +64,14 @@ def test_large_bodies_are_compressed_when_that_helps() -> None:
     squeezable = prepare(Message(topic="t", body=b"a" * 5000), 4096)
     assert decompress(squeezable.body, squeezable.sys_flag) == b"a" * 5000
     assert len(squeezable.body) < 100
-    assert not squeezable.batchable, "brokers expand batches, and have no compressed form of them"
+    assert squeezable.alone, "brokers expand batches, and have no compressed form of them"
     small = prepare(Message(topic="t", body=b"a" * 100), 4096)
-    assert (small.body, small.sys_flag, small.batchable) == (b"a" * 100, 0, True)
+    assert (small.body, small.sys_flag, small.alone) == (b"a" * 100, 0, False)
 
 
 def test_delayed_messages_do_not_share_requests() -> None:
-    assert not prepare(Message(topic="t", body=b"", delay=timedelta(seconds=5)), 4096).batchable
-    assert not prepare(Message(topic="t", body=b"", at=datetime(2030, 1, 1, tzinfo=UTC)), 4096).batchable
+    assert prepare(Message(topic="t", body=b"", delay=timedelta(seconds=5)), 4096).alone
+    assert prepare(Message(topic="t", body=b"", at=datetime(2030, 1, 1, tzinfo=UTC)), 4096).alone
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,7 @@ from math import inf
 from typing import Protocol
 
 import anyio
+from msgspec import Struct
 
 from trimq.client.encoding import Outgoing
 from trimq.client.model import Queue, Receipt, SendStatus
@@ -92,78 +93,42 @@ class Stored:
         )
 
 
-class Slot:
+class Slot(Struct, eq=False):
     """One message on its way: from `put` until its outcome is known."""
 
-    __slots__ = (
-        "again",
-        "alone",
-        "began",
-        "bounded",
-        "bundle",
-        "deadline",
-        "entered",
-        "entry",
-        "event",
-        "message",
-        "outcome",
-        "pinned",
-        "place",
-        "queue",
-        "refused_by",
-        "request",
-        "sink",
-        "size",
-        "stream",
-        "target",
-    )
-
-    def __init__(
-        self,
-        message: Outgoing,
-        queue: Queue,
-        sink: Callable[[Slot], None],
-        *,
-        pinned: bool = False,
-        again: bool = False,
-        deadline: float = inf,
-    ) -> None:
-        self.message = message
-        self.queue = queue
-        self.pinned = pinned
-        """It must go to this queue: an order key, an explicit choice, or an earlier attempt that may have been
-        stored."""
-        self.again = again
-        """It was sent before: the broker must look its id up before storing."""
-        self.alone = again or not message.batchable
-        """It travels in a request of its own."""
-        self.deadline = deadline
-        """When the producer gives it up, on the event loop's clock."""
-        self.began = 0.0
-        """When the application handed it over, on the event loop's clock; kept where sends are traced."""
-        self.bounded = False
-        """The deadline is the caller's own."""
-        self.size = message.size
-        self.bundle: tuple[Slot, ...] | None = None
-        """The slots of one explicit batch: they stay together, all or none."""
-        self.target: Queue | None = None
-        """Of an atomic send: the queue that this message is for; `queue` only keeps the bundle together then."""
-        self.refused_by: tuple[str, ...] = ()
-        """Replica groups that do not take messages of this topic."""
-        self.request: Request | None = None
-        self.place = 0
-        """Its place in the request that was stored."""
-        self.outcome: Stored | TrimqError | None = None
-        self.sink = sink
-        """Told once, when the outcome is known."""
-        self.entered = False
-        """It is in a lane, and counts as in hand."""
-        self.entry: anyio.Event | None = None
-        """For a stream: set when it enters a lane, or ends before."""
-        self.event: Waitable | None = None
-        """For the sink: who waits for this message alone."""
-        self.stream: Stream | None = None
-        """For the sink: the stream that this message was sent through."""
+    message: Outgoing
+    queue: Queue
+    sink: Callable[[Slot], None]
+    """Told once, when the outcome is known."""
+    pinned: bool = False
+    """It must go to this queue: an order key, an explicit choice, or an earlier attempt that may have been
+    stored."""
+    again: bool = False
+    """It was sent before: the broker must look its id up before storing."""
+    deadline: float = inf
+    """When the producer gives it up, on the event loop's clock."""
+    began: float = 0.0
+    """When the application handed it over, on the event loop's clock; kept where sends are traced."""
+    bounded: bool = False
+    """The deadline is the caller's own."""
+    bundle: tuple[Slot, ...] | None = None
+    """The slots of one explicit batch: they stay together, all or none."""
+    target: Queue | None = None
+    """Of an atomic send: the queue that this message is for; `queue` only keeps the bundle together then."""
+    refused_by: tuple[str, ...] = ()
+    """Replica groups that do not take messages of this topic."""
+    request: Request | None = None
+    place: int = 0
+    """Its place in the request that was stored."""
+    outcome: Stored | TrimqError | None = None
+    entered: bool = False
+    """It is in a lane, and counts as in hand."""
+    entry: anyio.Event | None = None
+    """For a stream: set when it enters a lane, or ends before."""
+    event: Waitable | None = None
+    """For the sink: who waits for this message alone."""
+    stream: Stream | None = None
+    """For the sink: the stream that this message was sent through."""
 
     def settle(self, outcome: Stored | TrimqError) -> None:
         """Note the outcome and tell the sink. A second outcome is ignored: the first one was told already.
@@ -418,13 +383,13 @@ class Lane:
         if head.bundle is not None:
             return [head, *(waiting.popleft() for _ in head.bundle[1:])]
         slots = [head]
-        if not self.batching or head.alone:
+        if not self.batching or head.again or head.message.alone:
             return slots
-        size = head.size
+        size = head.message.size
         while waiting and len(slots) < BATCH_COUNT_MAX:
             slot = waiting[0]
-            size += slot.size
-            if size > BATCH_BYTES_MAX or slot.alone or slot.bundle is not None:
+            size += slot.message.size
+            if size > BATCH_BYTES_MAX or slot.again or slot.message.alone or slot.bundle is not None:
                 break
             slots.append(waiting.popleft())
         return slots
@@ -509,4 +474,4 @@ class Lane:
 
 def _is_full(waiting: deque[Slot]) -> bool:
     """Whether so much waits that it is worth a request beside the one in flight. An estimate from the first message."""
-    return len(waiting) >= BATCH_COUNT_MAX or len(waiting) * waiting[0].size >= BATCH_BYTES_MAX
+    return len(waiting) >= BATCH_COUNT_MAX or len(waiting) * waiting[0].message.size >= BATCH_BYTES_MAX

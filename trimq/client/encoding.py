@@ -65,25 +65,18 @@ class Outgoing(msgspec.Struct, gc=False):
     body: bytes
     properties: str
     sys_flag: int
-
-    @property
-    def size(self) -> int:
-        """Its bytes in the body of a batch."""
-        return len(self.body) + len(self.properties) + ELEMENT_OVERHEAD
-
-    @property
-    def batchable(self) -> bool:
-        """Whether it may share a request with others."""
-        message = self.message
-        if message.priority is not None:  # the broker chooses its queue
-            return False
-        return not (self.sys_flag or message._carried or self.size > BATCHABLE_BYTES_MAX or is_postponed(message))
+    size: int
+    """Its bytes in the body of a batch."""
+    alone: bool
+    """It may not share a request with others."""
 
 
-def prepare(message: Message, compress_over: int, method: str = "zlib", *, half_of: str = "") -> Outgoing:
+def prepare(
+    message: Message, compress_over: int, method: str = "zlib", *, half_of: str = "", stored: str | None = None
+) -> Outgoing:
     """Check and encode one message; `half_of`: as a half message of this producer group.
 
-    Raises `BadRequest` (`BadName` for the topic).
+    `stored`: the property string that it had when it was stored before. Raises `BadRequest` (`BadName` for the topic).
     """
     body = message.body
     if not isinstance(body, bytes):
@@ -91,8 +84,9 @@ def prepare(message: Message, compress_over: int, method: str = "zlib", *, half_
             f"the body is {type(body).__name__}, not bytes",
             advice="encode it: text.encode(), json.dumps(value).encode()",
         )
+    postponed = is_postponed(message)
     try:
-        properties = _properties(message)
+        properties = _properties(message, postponed) if stored is None else stored
     except (TypeError, AttributeError):
         _check_types(message)
         raise
@@ -100,8 +94,13 @@ def prepare(message: Message, compress_over: int, method: str = "zlib", *, half_
     if half_of:
         properties += f"\x02TRAN_MSG\x01true\x02PGROUP\x01{half_of}"
         sys_flag = TRANSACTION_PREPARED
-    body, bits = pack_body(body, compress_over, method)
-    return Outgoing(message, body, properties, sys_flag | bits)
+    if len(body) >= compress_over or len(body) > BODY_BYTES_MAX:
+        body, bits = pack_body(body, compress_over, method)
+        sys_flag |= bits
+    size = len(body) + len(properties) + ELEMENT_OVERHEAD
+    ranked = message.priority is not None  # the broker chooses its queue
+    alone = postponed or ranked or size > BATCHABLE_BYTES_MAX or bool(sys_flag or message._carried)
+    return Outgoing(message, body, properties, sys_flag, size, alone)
 
 
 def _check_types(message: Message) -> None:
@@ -141,7 +140,7 @@ def pack_body(body: bytes, compress_over: int, method: str = "zlib") -> tuple[by
     return body, 0
 
 
-def _properties(message: Message) -> str:
+def _properties(message: Message, postponed: bool) -> str:
     text = f"UNIQ_KEY\x01{message.id}\x02WAIT\x01true"
     if message.tag:
         _plain("tag", message.tag)
@@ -153,7 +152,7 @@ def _properties(message: Message) -> str:
     if message.order_key:
         _plain("order_key", message.order_key)
         text += f"\x02__SHARDINGKEY\x01{message.order_key}"
-    if is_postponed(message):
+    if postponed:
         text += _timing(message)
     if message.priority is not None:
         text += _priority(message)
@@ -172,7 +171,7 @@ def _properties(message: Message) -> str:
             text += f"\x02{name}\x01{value}"
     if message._carried:
         text += "".join(f"\x02{name}\x01{value}" for name, value in message._carried.items())
-    return _checked(text)
+    return text if len(text) <= MAX_BYTES and text.isascii() else _checked(text)
 
 
 def _checked(text: str) -> str:

@@ -102,7 +102,7 @@ class InHand:
             slot.entered = True
             driver.lane.put(slot)
             self._entered += 1
-            self._bytes_entered += slot.size
+            self._bytes_entered += slot.message.size
             if slot.stream is not None:
                 # Its sender waits for the place only; from here on it has the client's own time.
                 slot.deadline = anyio.current_time() + self._instance.default_timeout
@@ -204,7 +204,7 @@ class InHand:
         """The sink of all slots."""
         if slot.entered:
             self._entered -= 1
-            self._bytes_entered -= slot.size
+            self._bytes_entered -= slot.message.size
         elif slot.entry is not None:
             slot.entry.set()
         outcome = slot.outcome

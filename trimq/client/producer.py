@@ -24,7 +24,7 @@ import anyio.abc
 
 from trimq.client.batcher import Slot, Stored
 from trimq.client.connection import Instance
-from trimq.client.encoding import Outgoing, is_postponed, pack_body, prepare, send_fields
+from trimq.client.encoding import Outgoing, is_postponed, prepare, send_fields
 from trimq.client.in_flight import InHand
 from trimq.client.model import Message, Queue, Receipt
 from trimq.client.options import ProducerOptions
@@ -285,8 +285,7 @@ class Producer:
         until = self._in_hand.loop.bounded_deadline(self._instance.default_timeout)
         for message, properties, queue in messages:
             try:
-                body, bits = pack_body(message.body, self._compress_over, self._compression)
-                outgoing = Outgoing(message, body, properties, bits)
+                outgoing = prepare(message, self._compress_over, self._compression, stored=properties)
                 slots.append(await self._admit(message, queue, outgoing=outgoing, until=until))
             except TrimqError as error:
                 slots.append(error)
@@ -342,9 +341,9 @@ class Producer:
             pinned=target is not None or message.order_key is not None,
             again=message._sent_to is not None,
             deadline=deadline,
+            bounded=bounded,
+            stream=stream,
         )
-        slot.stream = stream
-        slot.bounded = bounded
         if self._tracer is not None:
             slot.began = anyio.current_time()
         self._in_hand.submit((slot,))
@@ -375,10 +374,11 @@ def _check_no_priority(messages: Sequence[Message]) -> None:
 
 
 def _receipt(slot: Slot) -> Receipt:
-    result = _result(slot)
-    if isinstance(result, TrimqError):
-        raise result
-    return result
+    outcome = slot.outcome
+    if type(outcome) is Stored:
+        return outcome.receipt(slot)
+    assert isinstance(outcome, TrimqError), "waiting ends with an outcome"
+    raise outcome
 
 
 def _result(slot: Slot) -> Receipt | TrimqError:

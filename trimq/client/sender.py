@@ -528,7 +528,7 @@ class LaneDriver:
                 # One of them is at fault; the others only shared its request.
                 for slot in slots:
                     slot.request = None
-                    slot.alone = True
+                    slot.message.alone = True
                 lane.put_first(slots)
             else:
                 for slot in slots:

@@ -45,16 +45,21 @@ class _WallClock(Protocol):
 _PREFIX_BYTES: Final = 10
 
 
+_HEX = tuple(f"{byte:02X}" for byte in range(256))
+
+
 class IdSource:
     """Makes unique ids for one producer process (or one simulated client)."""
 
-    __slots__ = ("_clock", "_counter", "_last_ms", "_month_end", "_month_start", "_prefix")
+    __slots__ = ("_clock", "_counter", "_head", "_last_ms", "_month_end", "_month_start", "_prefix")
 
     def __init__(self, rng: random.Random, clock: _WallClock) -> None:
         self._prefix = rng.randbytes(_PREFIX_BYTES).hex().upper()
         self._counter = rng.randrange(0x10000)
         self._clock = clock
         self._last_ms = 0
+        self._head = ""
+        """What all ids of that millisecond begin with."""
         self._month_start = 0
         self._month_end = 0
 
@@ -62,15 +67,12 @@ class IdSource:
         """32 upper-case hex digits, never the same twice."""
         now = self._clock.wall_ms()
         self._counter = counter = (self._counter + 1) & 0xFFFF
-        if now > self._last_ms:
-            self._last_ms = now
-        else:
-            now = self._last_ms
-            if counter == 0:
-                self._last_ms = now = now + 1
-        if not self._month_start <= now < self._month_end:
-            self._month_start, self._month_end = _month_around(now)
-        return "%s%08X%04X" % (self._prefix, (now - self._month_start) & 0xFFFFFFFF, counter)  # noqa: UP031  twice as fast
+        if now > self._last_ms or counter == 0 or not self._head:
+            self._last_ms = now = max(now, self._last_ms + (counter == 0))
+            if not self._month_start <= now < self._month_end:
+                self._month_start, self._month_end = _month_around(now)
+            self._head = f"{self._prefix}{(now - self._month_start) & 0xFFFFFFFF:08X}"
+        return f"{self._head}{_HEX[counter >> 8]}{_HEX[counter & 0xFF]}"
 
     def new_ids(self, count: int) -> list[str]:
         """What `count` calls of `new_id` in one moment give, quicker."""
