@@ -12,7 +12,7 @@ from broker.config import BrokerConfig
 from broker.features import clients, long_poll
 from broker.features.pop import choosing
 from broker.filter import sql
-from broker.log import terms
+from broker.log import batch
 from broker.server import http_status
 from broker.server.routes import Lanes
 from broker.store import pulls
@@ -60,7 +60,7 @@ EXPECTED: dict[str, Sequence[str]] = {
         f"{LANES.disk._bytes_max // MIB} or {size(LANES.client._bytes_max)}",
         f"{LANES.query._requests_max:,}",
     ),
-    "messages that wait for the disk or other replicas": (size(terms.QUEUED_BYTES_MAX),),
+    "messages that wait for the disk or other replicas": (size(batch.QUEUED_BYTES_MAX),),
     "groups of one client": (f"{clients.GROUPS_PER_HEARTBEAT_MAX:,}",),
     "topics of one consumer in one group": (f"{clients.SUBSCRIPTIONS_MAX:,}",),
     "pulls that wait for a message": (f"{CONFIG.held_pulls_max:,}",),
