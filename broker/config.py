@@ -437,6 +437,7 @@ class BrokerConfig:
     property_filter: bool = _key("enablePropertyFilter", values.boolean(), True)
     """Whether SQL92 subscriptions are taken. On, unlike in RocketMQ: what one may cost is bounded here."""
     notify_ids_changed: bool = _key("notifyConsumerIdsChangedEnable", values.boolean(), True)
+    extensions: tuple[str, ...] = _key("extensions", Parser(lambda text: tuple(parts(text)), "names, with commas"), ())
 
     # --- transactions
     reject_transactions: bool = _key("rejectTransactionMessage", values.boolean(), False)

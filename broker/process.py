@@ -479,7 +479,7 @@ class _Supervisor:
                 # The failure domain of one group ends here, whatever broke in it.
                 failure = first_cause(error)
             self._broker.left(self._number, str(failure))
-            if not isinstance(failure, OSError | StoreError | GroupFailed | NewerVersion):
+            if not isinstance(failure, OSError | StoreError | GroupFailed | NewerVersion | ConfigError):
                 log.error("a replica failed by our own mistake", exc_info=failure)
             if not self.settled.is_set():
                 self.failure = StartError(explain(failure, self._config))
@@ -514,7 +514,7 @@ def explain(error: BaseException, config: BrokerConfig) -> str:
         return f"{name}: {error.strerror}: stop that process, or choose another storePathRootDir"
     if isinstance(error, OSError):
         return f"{name}: {_os_error(error, config)}"
-    if isinstance(error, StoreError | GroupFailed):
+    if isinstance(error, StoreError | GroupFailed | ConfigError):
         return f"{name}: {error}"
     return f"{name}: {type(error).__name__}: {error}"
 

@@ -22,6 +22,7 @@ import trio
 
 from broker.auth.access import Access, look_ahead
 from broker.config import BrokerConfig, BrokerRole, FlushDiskType, Strategy
+from broker.extensions import Extensions
 from broker.features.admin.accounts import AccountAdmin
 from broker.features.admin.broker import BrokerAdmin, Inspection, Parts, Upkeep, own_version
 from broker.features.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
@@ -241,14 +242,18 @@ class Wiring:
         config, state, store, intake, replicator = self.config, self.state, self.store, self.intake, self.replicator
         counters, rates = Counters(), Rates()
         clients, lanes = ClientTable(), Lanes.of(config.lane_queue)
+        extensions = Extensions(config, intake, counters)
         access = Access(
             state.accounts.by_name,
             cluster=config.cluster_name,
             required=config.accounts_required,
             trace_topic=config.trace_topic_name,
+            before_login=extensions.login,
         )
         state.on_accounts.append(access.changed)
-        replica = ReplicaContext(config, state, store, intake, replicator, clients, self.env.clock, counters, access)
+        replica = ReplicaContext(
+            config, state, store, intake, replicator, clients, self.env.clock, counters, access, extensions.screen
+        )
         peers = Peers(replica, self.client.invoke)
         forwarder = replicator.forwarder
         goodbyes = Goodbyes(forwarder, trio.current_time, INHERIT_S)
@@ -356,7 +361,7 @@ class Wiring:
         dispatcher = Dispatcher(
             replicator,
             forwarder,
-            make_routes(processors, lanes),
+            extensions.around(make_routes(processors, lanes)),
             leaderless,
             calls.answered,
             counters,

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import hmac
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
@@ -82,6 +82,7 @@ class Access:
         cluster: str = "",
         required: bool = False,
         trace_topic: str = "",
+        before_login: Callable[[str, str], None] | None = None,
     ) -> None:
         self.on = False
         """Whether requests are checked at all."""
@@ -91,6 +92,8 @@ class Access:
         self._accounts = accounts
         self._cluster = cluster
         self._required = required
+        self._before_login = before_login
+        """Asks extensions about an account and its address, at every request. Raises `Refused`."""
         self._open_topics = {trace_topic, reply_topic(cluster)}
         """Every login may send here: clients trace and answer by themselves."""
         self._remembered: dict[_Asked, bool] = {}
@@ -136,7 +139,7 @@ class Access:
             raise ProtocolError(f"request {code} has an unusual header")
         right = rights.get(code, ADMIN)
         refusal = self._refusal(command, reply.peer, right)
-        if refusal is None and right is not OPEN and _is_told_by_fields(right):
+        if refusal is None and right is not OPEN and _is_told_by_fields(right) and self._before_login is None:
             self._remember(command, frame, host_of(reply.peer))
         if refusal is not None:
             self.refused += 1
@@ -174,6 +177,8 @@ class Access:
         if right is OPEN:
             return
         account = self._login(command)
+        if self._before_login is not None:
+            self._before_login(account.name, host_of(peer))
         if account.admin:
             return
         if right is ADMIN:
@@ -244,6 +249,11 @@ class Access:
         if account is None:
             return False
         known = any(hmac.compare_digest(each.text.encode(), secret.encode()) for each in account.secrets)
+        if known and self._before_login is not None:
+            try:
+                self._before_login(user, host_of(peer))
+            except Refused:
+                return False
         return known and account.may(CLUSTER, self._cluster, (GET,), host_of(peer))
 
     def last_use(self, name: str, since_ms: int) -> float | None:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from broker.metadata.state import GroupState
     from broker.replication.replicator import RaftReplicator
     from broker.server.metrics import Counters
-    from broker.store.message_store import MessageStore
+    from broker.store.message_store import Found, MessageStore
     from trimq.env import Clock
 
 __all__ = ["Feature", "Peers", "ReplicaContext"]
@@ -56,6 +56,8 @@ class ReplicaContext:
     counters: Counters
     access: Access
     """Who may do what, where accounts are on."""
+    screen: Callable[[Found, str, str], Found] | None = None
+    """Shows extensions what was read for a topic and consumer group (`broker.extensions`). Raises `Refused`."""
 
 
 class Feature:
@@ -71,6 +73,7 @@ class Feature:
         self._clock = replica.clock
         self._counters = replica.counters
         self._access = replica.access
+        self._screen = replica.screen
 
     def _deliverable(self, wanted: Selection, topic: str, group: str) -> Selection | Unexpired:
         """The filter with which to read for a consumer."""

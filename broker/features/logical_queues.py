@@ -652,6 +652,8 @@ class LogicalQueues(Feature):
                     found = await self._store.get_from_disk(*asked)
                 except LookupError:
                     raise Refused(ResponseCode.SYSTEM_BUSY, "these messages have just expired: pull again") from None
+            if self._screen is not None:
+                found = self._screen(found, header.topic, header.consumer_group)
             offset, body = found.next_offset, b"".join(found.parts)
             self._counters.gave(found.count, len(body), header.topic, header.consumer_group)
         ext = PullResponse(next_begin_offset=offset, min_offset=first, max_offset=end).to_ext()

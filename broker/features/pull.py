@@ -377,6 +377,12 @@ class PullProcessor(Feature):
             self._respond(pull, ResponseCode.SYSTEM_BUSY, 0, remark=self._disk.full)
 
     def _found(self, pull: HeldPull, found: Found, may_hold: bool) -> None:
+        if self._screen is not None:
+            try:
+                found = self._screen(found, pull.topic, pull.group)
+            except Refused as refusal:
+                self._respond(pull, refusal.code, pull.offset, remark=refusal.remark)
+                return
         pull.scanned = found.next_offset
         if found.count:
             self._counters.get_requests_found += 1

@@ -16,6 +16,7 @@ from broker.metadata.ops import key_of
 from broker.replication.base import NotLeader
 from broker.server.request import Refused, Request
 from broker.store.errors import StoreError, TierError
+from broker.store.pulls import Found
 from trimq.errors import BadRequest, RecordError
 from trimq.message import properties
 from trimq.message.ids import host_bytes, host_text
@@ -53,9 +54,15 @@ class QueryProcessor(Feature):
                 f"can not find message by the offset, {header.offset}: it expired, or belongs to another group",
             )
         self._access.require(request, SUB, found[1].topic.decode())
+        self._show(*found)
         hosts = {host_text(found[1].store_host), *self._replicas()}
         ext = ViewMessageResponse(stored_at=";".join(sorted(hosts))).to_ext()
         return request.success(ext, body=found[0])
+
+    def _show(self, raw: bytes, record: Record) -> None:
+        """Raises `Refused` for a message that an extension keeps from readers without a group."""
+        if self._screen is not None:
+            self._screen(Found(0, 1, [raw]), record.topic.decode(), "")
 
     def _replicas(self) -> set[str]:
         """Where clients reach the replicas of this group, those that are down included."""
@@ -85,6 +92,7 @@ class QueryProcessor(Feature):
             raw, record = read
             if size + len(raw) > BODY_MAX_BYTES and found:
                 break
+            self._show(raw, record)
             found.append(raw)
             size += len(raw)
             if newest is None or record.position > newest.position:

@@ -57,6 +57,8 @@ class Counters:
     same_ids: int = 0
     forwarded_in: int = 0
     replies: int = 0
+    extension_refusals: int = 0
+    extension_failures: int = 0
     trimmed_messages: int = 0
     expired_messages: int = 0
     compactions: int = 0
@@ -182,6 +184,8 @@ _TOLD: Final = {
     "duplicates": "Messages sent again and not stored again.",
     "same_ids": "Messages stored although one with their unique id was stored shortly before.",
     "forwarded_in": "Requests served for other replicas, whose clients had asked there.",
+    "extension_refusals": "Messages and logins that an extension refused.",
+    "extension_failures": "Calls of an extension that failed, which refuses too.",
     "trimmed_messages": "Messages deleted by the limits of their topic, or purged.",
     "expired_messages": "Times that a read passed over a message whose time to live was over.",
     "compactions": "Passes over a queue of a compacted topic.",

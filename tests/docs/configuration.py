@@ -120,6 +120,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "adminAllowFrom": "who, besides tools on this machine, may change configuration or destroy data by request",
         "strictSubscription": "refuse a consumer that subscribes differently from its group, or whose client id is in use",
         "enablePropertyFilter": "take SQL92 subscriptions",
+        "extensions": "installed [extensions](extensions.md) to turn on, in the order in which they are asked",
         "notifyConsumerIdsChangedEnable": "tell members when others come or go; without it they find out by asking",
         "useServerSideResetOffset": "false: a reset of offsets is sent to each member, and refused when there is none",
         "storeReplyMessageEnable": "store replies too, after they were handed to the client that waits",

@@ -31,6 +31,7 @@ PAGES = [
     "docs/getting-started.md",
     "docs/client.md",
     "docs/lifetimes.md",
+    "docs/extensions.md",
     "docs/frameworks.md",
 ]
 DEFAULT_ADDRESS = "127.0.0.1:9876"

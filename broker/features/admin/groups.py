@@ -26,6 +26,7 @@ from broker.metadata.topics import TopicInfo
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
 from broker.server.request import IsLogical, Refused, Request, client_of
 from broker.store.errors import StoreError
+from broker.store.pulls import Found
 from trimq.errors import BadName, ProtocolError, RecordError
 from trimq.message import names
 from trimq.message.ids import parse_offset_message_id
@@ -339,6 +340,8 @@ class ClientAdmin(Feature):
         """Code 309: hand one stored message to a consumer, outside its queues and offsets."""
         header = AskConsumerHeader.from_ext(request.ext)
         body = await self._message(header.msg_id)
+        if self._screen is not None:
+            self._screen(Found(0, 1, [body]), unpack_record(body).topic.decode(), header.consumer_group)
         ext = {**unsigned(request.ext), "brokerName": self._config.broker_name}
         return await self._relay(
             request, header, Command(code=RequestCode.CONSUME_MESSAGE_DIRECTLY, ext=ext, body=body)

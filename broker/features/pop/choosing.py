@@ -358,6 +358,7 @@ class Part:
     offsets: list[int] = field(default_factory=list)
     batch: OrderedBatch | None = None
     """Ordered: what was out of the queue before."""
+    refusal: Refused | None = None
     expired: bool = False
     """Messages were passed over for their time to live."""
 
@@ -379,6 +380,8 @@ class Gathered:
     """A queue gave nothing because the group has so many of its messages out."""
     more: bool = False
     """The filter dropped everything that one read may examine: read on soon."""
+    refusal: Refused | None = None
+    """An extension holds up one of the queues."""
 
     @property
     def count(self) -> int:
@@ -465,11 +468,13 @@ class PopChoosing(Feature):
                 found = self._read(wait, part, left, room)
                 if found is None:
                     got.disk = got.disk or part
+                elif part.refusal is not None:
+                    got.refusal = part.refusal
                 else:
                     got.rest += end - part.next
                     got.more = got.more or (part.next < end and not part.offsets)
                     room -= part.size
-            if wait.by_priority and part.next < end:
+            if wait.by_priority and part.next < end and part.refusal is None:
                 room = 0
             if part.offsets or self.worth_logging(wait, part):
                 got.parts.append(part)
@@ -521,11 +526,17 @@ class PopChoosing(Feature):
         part.expired = self._counters.expired_messages > expired
         if isinstance(found, NeedDisk):
             return None
-        self.fill(part, found)
+        self.fill(wait, part, found)
         return found
 
-    def fill(self, part: Part, found: Found) -> None:
+    def fill(self, wait: PopWait, part: Part, found: Found) -> None:
         """Give a part what was found for it."""
+        if self._screen is not None:
+            try:
+                found = self._screen(found, wait.topic, wait.group)
+            except Refused as refusal:
+                part.refusal = refusal
+                return
         part.next = found.next_offset
         for raw in found.parts:
             for head in iter_records(raw):

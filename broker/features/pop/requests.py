@@ -230,6 +230,8 @@ class PopQuestions(Feature):
             if left and start < self._store.queues.next_offset(key):
                 test = self._deliverable(ALL, wait.topic, wait.group).test
                 found = await self._store.get_from_disk(key, start, left, self._config.hot_bytes, None, test)
+                if self._screen is not None:
+                    found = self._screen(found, wait.topic, wait.group)
                 parts += found.parts
                 left -= found.count
         ext = PopResponse(rest_num=rest).to_ext()
@@ -354,6 +356,8 @@ class PopProcessor(Feature):
                 return True
             if got.disk is not None:
                 return self._from_disk(wait, got.disk)
+            if got.refusal is not None:
+                raise got.refusal
             if got.more and may_hold:
                 self.waking.run_soon(wait.pair)
         except NotInMemory as missing:
@@ -370,7 +374,7 @@ class PopProcessor(Feature):
         return self._nothing(wait, may_hold=may_hold)
 
     def _tell(self, wait: PopWait, got: Gathered, *, may_hold: bool) -> bool:
-        if not got.count and got.disk is None:
+        if not got.count and got.disk is None and got.refusal is None:
             return self._nothing(wait, may_hold=may_hold)
         self.waits.release(wait)
         wait.reply.send(self._answers.something(wait))
@@ -468,7 +472,10 @@ class PopProcessor(Feature):
         try:
             fresh = self.choosing.part(wait, part.flag, part.gid, part.key)
             if fresh is not None and fresh.start == part.start and found.next_offset > part.start:
-                self.choosing.fill(fresh, found)
+                self.choosing.fill(wait, fresh, found)
+                if fresh.refusal is not None:
+                    self._respond(wait, fresh.refusal.code, fresh.refusal.remark)
+                    return
                 rest = self._store.queues.next_offset(part.key) - fresh.next
                 got = Gathered([fresh], max(0, rest), None)
                 self._take(wait, got)  # also without a message: else the next read would begin at the same place

@@ -1,0 +1,208 @@
+"""Extensions: installed code that is asked before a message is stored, before it is delivered, and who may log in.
+
+An entry point of the group `trimq.extensions` names a class with one or more of the methods in `HOOKS`. A method agrees
+by returning nothing. `Refuse`, and any failure, refuses that one request.
+
+Extensions change nothing and drop nothing: a message that one of them will not deliver holds up its queue for that
+consumer group, with an error, until it agrees. Where no extension has a method, no request runs through this module:
+sends are checked by wrapping their routes, and `Extensions.screen` and `Extensions.login` are None.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from importlib.metadata import entry_points
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final
+
+from broker.config import BrokerConfig, ConfigError
+from broker.log.requests import Refused
+from broker.store.pulls import Found
+from trimq.errors import ProtocolError, RecordError
+from trimq.logs import ThrottledLog
+from trimq.message import names, properties
+from trimq.message.batch import iter_batch
+from trimq.message.compression import decompress
+from trimq.message.record import unpack_records
+from trimq.wire.body.atomic import decode_atomic
+from trimq.wire.codes import RequestCode as Code
+from trimq.wire.codes import ResponseCode
+from trimq.wire.headers.send import SendHeader
+
+if TYPE_CHECKING:
+    from broker.log.admission import Intake
+    from broker.replication.base import ReplyTo
+    from broker.server.dispatcher import Route
+    from broker.server.metrics import Counters
+    from broker.server.request import Request, Typed
+
+__all__ = ["Extensions", "Message", "Refuse"]
+
+log = logging.getLogger(__name__)
+
+GROUP: Final = "trimq.extensions"
+HOOKS: Final = {
+    "before_store": ResponseCode.MESSAGE_ILLEGAL,
+    "before_deliver": ResponseCode.SYSTEM_ERROR,
+    "before_login": ResponseCode.NO_PERMISSION,
+}
+"""Method → the code of its refusals. Producers give a message up at the first; consumers ask again after the second."""
+REASON_MAX: Final = 500
+
+
+class Refuse(Exception):
+    """An extension's no. The client is told the text."""
+
+
+class Message:
+    """A message as extensions see it. Body and properties are decoded when they are asked for."""
+
+    def __init__(self, topic: str, body: bytes | memoryview, raw: bytes | str = b"", sys_flag: int = 0) -> None:
+        self.topic = topic
+        self._body = body
+        self._raw = raw
+        self._sys_flag = sys_flag
+
+    @cached_property
+    def body(self) -> bytes:
+        """Expanded, if its producer has compressed it."""
+        return decompress(self._body, self._sys_flag)
+
+    @cached_property
+    def properties(self) -> Mapping[str, str]:
+        """The user's, and the system's such as `TAGS`, `KEYS` and `UNIQ_KEY`."""
+        return MappingProxyType(properties.parse(self._raw))
+
+
+def _load(name: str) -> dict[str, Callable[..., object]]:
+    """The methods of one extension. Raises `ConfigError`."""
+    installed = entry_points(group=GROUP)
+    if (count := len(installed.select(name=name))) != 1:
+        there = ", ".join(sorted(installed.names)) or "none"
+        raise ConfigError(f"extensions: {count or 'no'} installed packages offer {name!r} (there are: {there})")
+    try:
+        extension = installed[name].load()()
+    except (Exception, SystemExit) as error:
+        raise ConfigError(f"extensions: {name} cannot be started: {error!r}") from error
+    methods = {hook: getattr(extension, hook) for hook in dir(extension) if hook.startswith("before_")}
+    if not methods or methods.keys() - HOOKS or any(map(inspect.iscoroutinefunction, methods.values())):
+        raise ConfigError(
+            f"extensions: {name} has {', '.join(methods) or 'no method'}; allowed are {', '.join(HOOKS)}, without async"
+        )
+    log.info("extension started", extra={"extension": name, "methods": ",".join(methods)})
+    return methods
+
+
+class Extensions:
+    """Those of one replica, in the configured order. Raises `ConfigError` for one that cannot work."""
+
+    def __init__(self, config: BrokerConfig, intake: Intake, counters: Counters) -> None:
+        loaded = {name: _load(name) for name in config.extensions}
+        self._methods = {hook: {name: each[hook] for name, each in loaded.items() if hook in each} for hook in HOOKS}
+        self._intake = intake
+        self._counters = counters
+        self._complaints = ThrottledLog(log)
+        self._failed: set[str] = set()  # membership only
+        self._inner = config.inner_account.user if config.inner_account is not None else None
+        self.screen = self._screen if self._methods["before_deliver"] else None
+        self.login = self._login if self._methods["before_login"] else None
+        if self.login is not None and not config.accounts_required:
+            raise ConfigError("extensions: before_login needs aclEnable=true, or nobody would have to log in")
+
+    def _ask(self, hook: str, about: str, *arguments: object) -> None:
+        """Raises `Refused` unless all agree."""
+        for name, method in self._methods[hook].items():
+            try:
+                if method(*arguments) is not None:  # `return False` must not pass for a yes
+                    raise TypeError(f"{hook} returns nothing: to refuse, raise Refuse")
+            except Refuse as refusal:
+                self._counters.extension_refusals += 1
+                reason = str(refusal)[:REASON_MAX].encode(errors="replace").decode()
+                raise Refused(HOOKS[hook], f"extension {name} refuses {about}: {reason}") from None
+            except (Exception, SystemExit) as error:
+                self._counters.extension_failures += 1
+                event = f"extension {name} failed in {hook} with {type(error).__name__}"
+                if event in self._failed:
+                    self._complaints.warning(event, "", error=repr(error)[:REASON_MAX])
+                else:
+                    self._failed.add(event)
+                    log.exception(event)
+                raise Refused(HOOKS[hook], f"{event}, so {about} is refused: see the broker's log") from None
+
+    def _login(self, user: str, address: str) -> None:
+        if user != self._inner:  # brokers have to reach each other, whatever an extension does
+            self._ask("before_login", f"the login of {user}", user, address)
+
+    def _screen(self, found: Found, topic: str, group: str) -> Found:
+        """What was read, up to the first message that is refused. Raises `Refused` where that is the very first."""
+        data, size = b"".join(found.parts), 0
+        for count, record in enumerate(unpack_records(data)):
+            message = Message(topic, record.body, record.properties, record.sys_flag)
+            if names.is_derived(topic):
+                message.topic = message.properties.get(properties.RETRY_TOPIC, topic)
+            elif names.is_system_topic(topic):
+                message.topic = message.properties.get(properties.REAL_TOPIC, topic)
+            about = f"message {record.queue_offset} in queue {record.queue_id} of {record.topic.decode()}"
+            try:
+                self._ask("before_deliver", about, message, group)
+            except Refused:
+                if not count:
+                    raise
+                return Found(record.queue_offset, count, [data[:size]])
+            size += record.size
+        return found
+
+    def around(self, routes: Mapping[int, Route]) -> Mapping[int, Route]:
+        """The routes, with `before_store` in front of each one that takes messages from clients."""
+        if not self._methods["before_store"]:
+            return routes
+        sends = Code.SEND_MESSAGE, Code.SEND_MESSAGE_V2, Code.SEND_BATCH_MESSAGE, Code.SEND_ATOMIC
+        replies = Code.SEND_REPLY_MESSAGE, Code.SEND_REPLY_MESSAGE_V2
+        return {**routes, **{code: self._checked(routes[code]) for code in (*sends, *replies)}}
+
+    def _checked(self, route: Route) -> Route:
+        def send(request: Typed[Any], reply: ReplyTo) -> bytes | None:  # Any: the header of a plain or an atomic send
+            assert route.hot is not None
+            if not self._is_repeat(request.header.sequence):
+                self._before_store(_messages_of(request))
+            return route.hot(request, reply)
+
+        async def send_reply(request: Request) -> bytes | None:
+            assert route.slow is not None
+            header = SendHeader.from_ext(request.ext)
+            self._before_store([Message(header.topic, request.command.body, header.properties, header.sys_flag)])
+            return await route.slow(request)
+
+        return replace(route, slow=send_reply) if route.hot is None else replace(route, hot=send, take=None)
+
+    def _is_repeat(self, sequence: tuple[int, int, int, int] | None) -> bool:
+        """A repeat gets its first answer. After a refusal its producer would send it in parts, under new numbers."""
+        if sequence is None:
+            return False
+        producer, epoch, first, _ = sequence
+        state = self._intake.view.producers.find(producer)
+        return state is not None and epoch == state.epoch and first < state.next
+
+    def _before_store(self, messages: Sequence[Message]) -> None:
+        for number, message in enumerate(messages, 1):
+            self._ask("before_store", f"message {number} of the batch" if len(messages) > 1 else "the message", message)
+
+
+def _messages_of(request: Typed[Any]) -> list[Message]:
+    header = request.header
+    try:
+        if request.code == Code.SEND_ATOMIC:
+            return [
+                Message(each.topic, each.body, each.properties, each.sys_flag) for each in decode_atomic(request.body)
+            ]
+        if header.batch or request.code == Code.SEND_BATCH_MESSAGE:
+            return [
+                Message(header.topic, each.body, each.properties, header.sys_flag) for each in iter_batch(request.body)
+            ]
+    except (ProtocolError, RecordError) as error:
+        raise Refused(ResponseCode.MESSAGE_ILLEGAL, f"the batch cannot be read: {error}") from None
+    return [Message(header.topic, request.body, header.properties, header.sys_flag)]

@@ -1,0 +1,213 @@
+"""Extensions, found by their entry points, on every way in and out."""
+
+from __future__ import annotations
+
+import tomllib
+from pathlib import Path
+
+import pytest
+import trio
+
+from broker.config import BrokerConfig
+from broker.extensions import Message, Refuse
+from broker.process import StartError
+from tests.broker import test_atomic
+from tests.broker.pop_user import PopUser
+from tests.broker.support import World, drained, messages, open_local, open_user
+from tests.broker.test_logical_queues import A, B, Site
+from tests.grpc.clients import Client, address_of
+from trimq.errors import BadRequest, BrokerError
+from trimq.grpc.status import Code as GrpcCode
+from trimq.message.batch import BatchElement, encode_batch
+from trimq.message.compression import compress
+from trimq.sim import SimSettings, Simulation, run_simulation
+from trimq.sim.cluster import CLIENT_IP
+from trimq.standalone import BrokerThread
+from trimq.wire.codes import RequestCode as Code
+from trimq.wire.codes import ResponseCode
+from trimq.wire.headers.send import SendHeader
+from trimq.wire.signature import Credentials
+
+EXAMPLE = Path(__file__).parents[2] / "examples" / "extension"
+RULES: dict[tuple[str, object], object] = {}
+"""(Method, body or user) → what is raised or returned."""
+NO = Refuse("not this")
+
+
+def by_rule(*case: object) -> object:
+    if isinstance(outcome := RULES.get(case), BaseException):
+        raise outcome
+    return outcome
+
+
+class Picky:
+    def before_store(self, message: Message) -> object:
+        return by_rule("store", message.body)
+
+    def before_deliver(self, message: Message, group: str) -> object:
+        return by_rule("deliver", message.body) if group != "free" else None
+
+
+class Door:
+    def before_login(self, user: str, address: str) -> object:
+        return by_rule("login", user)
+
+
+class Misspelt(Picky):
+    def before_delivery(self) -> None: ...
+
+
+class Waiting:
+    async def before_store(self, message: Message) -> None: ...
+
+
+@pytest.fixture(autouse=True)
+def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    points = tomllib.loads((EXAMPLE / "pyproject.toml").read_text())["project"]["entry-points"]["trimq.extensions"]
+    points |= {name.lower(): f"{__name__}:{name}" for name in ("Picky", "Door", "Misspelt", "Waiting", "Broken")}
+    (info := tmp_path / "trimq_house_rules-1.0.dist-info").mkdir()
+    (info / "entry_points.txt").write_text("\n".join(["[trimq.extensions]", *map("=".join, points.items())]))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.syspath_prepend(EXAMPLE)
+    RULES.clear()
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("outcome", [NO, KeyError("private"), SystemExit(), False], ids=repr)
+async def test_every_way_in_is_refused_and_other_sends_go_on(outcome: object, autojump_clock: object) -> None:
+    RULES["store", b"1"] = outcome
+    ext = SendHeader(producer_group="p", topic="T", queue_id=0, sys_flag=0, born_timestamp=1).to_ext()
+    packed, flag = compress(b"1")
+    async with open_local(extensions=("picky",)) as (replica, user, _):
+        await user.send("T", b"before")
+        for answer in (
+            await user.send("T", b"1"),
+            await user.send("T", packed, sys_flag=flag),
+            await user.send("T", b"1", props={"DELAY": "1"}),
+            await user.send("T", b"1", props={"TRAN_MSG": "true", "PGROUP": "p"}),
+            await user.send("T", encode_batch([BatchElement(body, b"", 0) for body in (b"0", b"1")]), batch=True),
+            await user.ask(Code.SEND_MESSAGE, ext, b"1"),
+            await user.ask(Code.SEND_REPLY_MESSAGE, ext, b"1"),
+            await test_atomic.send(user, test_atomic.messages(("T", 0), ("U", 0)), 0),
+        ):
+            assert answer.code == ResponseCode.MESSAGE_ILLEGAL
+            assert answer.remark.startswith(f"extension picky {'refuses' if outcome is NO else 'failed'}")
+            assert "private" not in answer.remark
+        await trio.sleep(2)
+        assert (await user.send("T", b"after")).ext["queueOffset"] == "1"
+        counters = replica.parts.counters
+        assert (counters.extension_refusals, counters.extension_failures) == ((8, 0) if outcome is NO else (0, 8))
+
+
+@pytest.mark.trio
+async def test_a_repeat_of_what_is_stored_is_not_refused(autojump_clock: object) -> None:
+    async with open_local(extensions=("picky",)) as (_, user, _):
+        given = test_atomic.messages(("T", 0))
+        await test_atomic.send(user, given, 0)
+        RULES["store", b"0"] = NO
+        assert (await test_atomic.send(user, given, 0)).ext["dup"] == "1"
+        assert (await test_atomic.send(user, given, 1)).code == ResponseCode.MESSAGE_ILLEGAL
+        anew = await user.send("T", b"0", pid=test_atomic.PID, pe=1, ps=0, pf=0)
+        assert anew.code == ResponseCode.MESSAGE_ILLEGAL
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("cold", [False, True], ids=["memory", "disk"])
+async def test_a_refused_message_holds_up_its_queue_alone_and_comes_later(cold: bool, autojump_clock: object) -> None:
+    world, RULES["deliver", b"b"] = World(), ZeroDivisionError()
+    sent = ((0, b"a"), (0, b"b"), (0, b"c"), (1, b"other"))
+    async with open_local(world) as (_, user, _):
+        for queue, body in sent if cold else ():
+            await user.send("T", body, queue=queue, props={"KEYS": "k"})
+    async with open_local(world, extensions=("picky",)) as (_, user, _):
+        for queue, body in () if cold else sent:
+            await user.send("T", body, queue=queue, props={"KEYS": "k"})
+        first, free = await user.pull("T", 0, 0), messages(await user.pull("T", 0, 0, group="free"))
+        assert (len(messages(first)), first.ext["nextBeginOffset"], len(free)) == (1, "1", 3)
+        popper = PopUser(user, "poppers", "T")
+        pops = [await popper.ask(hold_ms=1000) for _ in range(6)]
+        assert sorted(each.body for answer in pops for each in messages(answer)) == [b"a", b"other"]
+        ext = {"topic": "T", "consumerGroup": "poppers", "queueId": "0", "maxMsgNums": "9", "key": "k", "maxNum": "9"}
+        for answer in (
+            pops[-1],
+            await user.pull("T", 0, 1),
+            await user.ask(Code.PEEK_MESSAGE, ext),
+            await user.ask(Code.QUERY_MESSAGE, {**ext, "beginTimestamp": "0", "endTimestamp": str(1 << 60)}),
+            await user.ask(Code.VIEW_MESSAGE_BY_ID, {"offset": str(free[1].position)}),
+            await user.ask(Code.CONSUME_MESSAGE_DIRECTLY, {**ext, "msgId": free[1].offset_message_id}),
+        ):
+            assert (answer.code, answer.body) == (ResponseCode.SYSTEM_ERROR, b"")
+            assert "message 1 in queue 0 of T is refused" in answer.remark
+        RULES.clear()
+        assert [each.body for each in await popper.pop()] == [b"b", b"c"]
+        assert [each.body for each in await drained(user, "T", 0, 3, start=1)] == [b"b", b"c"]
+
+
+def test_logical_queues_ask_where_their_messages_lie() -> None:
+    async def scenario(sim: Simulation) -> None:
+        async with sim.client() as mq:
+            site = Site(sim, mq, None)
+            await trio.sleep(1)
+            await site.place(A)
+            await site.send([0, 1])
+            await site.place(B)
+            RULES["store", b"2"] = RULES["deliver", b"1"] = NO
+            with pytest.RaisesGroup(BadRequest, allow_unwrapped=True, flatten_subgroups=True):
+                await site.send([2])
+            await site.send([3])
+            with pytest.RaisesGroup(BrokerError, allow_unwrapped=True, flatten_subgroups=True):
+                await site.read()
+            RULES.clear()
+            assert [number for _, number in await site.read()] == [0, 1, 3]
+
+    keys = {"admin_allow": (CLIENT_IP,), "extensions": ("picky",)}
+    run_simulation(scenario, seed=1, settings=SimSettings(groups=2, nodes=1, broker=keys), limit_s=200)
+
+
+def test_grpc_clients_are_told_why() -> None:
+    RULES["deliver", b"{}"] = NO
+    with (
+        BrokerThread(configure=BrokerConfig(extensions=("orders", "picky"))) as server,
+        Client(server.namesrv) as asks,
+        Client(address_of(asks.route("orders").message_queues[0])) as client,
+    ):
+        status = client.send("orders", b"text", "1" * 34).status
+        assert (status.code, "an order is JSON" in status.message) == (GrpcCode.BAD_REQUEST, True)
+        assert client.send("orders", b"{}", "2" * 34).status.code == GrpcCode.OK
+        assert client.receive("orders", "g", invisible_duration={"seconds": 10}) == (GrpcCode.INTERNAL_SERVER_ERROR, [])
+        RULES.clear()
+        assert [each.body for each in client.receive("orders", "g", invisible_duration={"seconds": 10})[1]] == [b"{}"]
+
+
+@pytest.mark.trio
+async def test_a_login_ends_when_an_extension_says_so_but_not_that_of_brokers(autojump_clock: object) -> None:
+    shop, inner = Credentials("shop", "s3cret-1"), Credentials("root", "s3cret-2")
+    keys = {"acl": True, "first_account": shop, "inner_account": inner, "extensions": ("door", "local-root")}
+    async with (
+        open_local(**keys) as (replica, _, world),
+        open_user(world, replica.address, account=shop) as user,
+        open_user(world, replica.address, account=inner) as broker,
+    ):
+        await trio.sleep(1)
+        for outcome, code in ((None, 0), (NO, 16), (OSError(), 16), (None, 0)):
+            RULES["login", "shop"] = outcome
+            assert (await user.send("T", b"x")).code == code
+            assert replica.parts.access.may_look("shop", shop.secret, "10.0.9.1:1") == (code == 0)
+            assert (await broker.send("T", b"x")).code == 0
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(
+    ("name", "words"),
+    [
+        ("absent", "no installed packages offer 'absent'"),
+        ("broken", "cannot be started: AttributeError"),
+        ("misspelt", "before_delivery"),
+        ("waiting", "without async"),
+        ("door", "needs aclEnable=true"),
+    ],
+)
+async def test_an_extension_that_cannot_work_stops_the_start(name: str, words: str, autojump_clock: object) -> None:
+    with pytest.RaisesGroup(pytest.RaisesExc(StartError, match=words), allow_unwrapped=True, flatten_subgroups=True):
+        async with open_local(extensions=(name,)):
+            pass
