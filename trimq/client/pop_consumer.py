@@ -39,12 +39,13 @@ from trimq.client.encoding import decode_records
 from trimq.client.model import Filter, Queue, Received, Start
 from trimq.client.options import INVISIBLE_MAX_S, PopOptions
 from trimq.client.push_consumer import describe
+from trimq.client.queue_reader import STUCK_AFTER
 from trimq.client.request_reply import send_reply
 from trimq.client.requests import BrokerApi, PopApi
 from trimq.client.routes import PERM_READ
 from trimq.client.timing import Backoff, open_background
 from trimq.client.wildcards import Match, Wildcards
-from trimq.errors import BadRequest, Disconnected, TrimqError
+from trimq.errors import BadRequest, BrokerError, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.message.pop import Handle
 from trimq.wire.body.heartbeat import ConsumerData
@@ -387,8 +388,9 @@ class PopConsumer:
                     attempt=attempt,
                 )
             except TrimqError as error:
-                log.info("pop refused" if not isinstance(error, Disconnected) else "pop failed, tried elsewhere",
-                         extra={"topic": topic, "group": group, "error": error})  # fmt: skip
+                tell = log.warning if tries == STUCK_AFTER and isinstance(error, BrokerError) else log.info
+                tell("pop refused" if not isinstance(error, Disconnected) else "pop failed, tried elsewhere",
+                     extra={"topic": topic, "group": group, "error": error})  # fmt: skip
                 tries += 1
                 await anyio.sleep(backoff.next_s())
                 await self._instance.routes.find_leader(group)
