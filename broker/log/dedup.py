@@ -117,9 +117,12 @@ def resembling(
     return record if same else None
 
 
-def _lasting(properties: bytes) -> bytes:
-    """Without what the broker decides anew for each attempt: a repeated delayed or half message is still the same."""
-    return without(properties, b"REAL_QID", b"TIMER_OUT_MS", *STAMPS).removesuffix(b"\x02")  # Java 4.9 sends none
+def _lasting(properties: bytes) -> set[bytes]:
+    """Without what the broker decides anew for each attempt: a repeated delayed or half message is still the same.
+
+    Go's client writes them in another order each time, and Java 4.9 without a separator after the last.
+    """
+    return set(without(properties, b"REAL_QID", b"TIMER_OUT_MS", *STAMPS).split(b"\x02")) - {b""}
 
 
 def same_id(raw: Buffer, topic: bytes, uniq_key: bytes) -> Record | None:

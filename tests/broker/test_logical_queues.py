@@ -220,8 +220,12 @@ async def test_a_client_that_knows_no_logical_queues_sees_plain_ones_at_any_grou
 @pytest.mark.parametrize("dies", [A, B], ids=["the group that passed it on", "the home"])
 def test_an_answer_that_may_have_died_on_its_way_excuses_one_resend(dies: str) -> None:
     async def test(site: Site) -> None:
+        properties = ["UNIQ_KEY\x01ID0", "TAGS\x01a"]
+
         async def send() -> str:
-            return (await site.ask(A, foreign(0).code, foreign(0).ext, b"0")).ext["queueOffset"]
+            properties.reverse()  # as Go's client may
+            ext = foreign(0).ext | {"i": "\x02".join(properties)}
+            return (await site.ask(A, foreign(0).code, ext, b"0")).ext["queueOffset"]
 
         await site.place(B)
         await trio.sleep(1)

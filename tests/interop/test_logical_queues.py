@@ -95,7 +95,8 @@ def test_javas_transactions_end_in_the_group_that_has_them(
         there = stored(cluster.namesrv_address, TOPIC)
         assert there.bodies == {f"body-{n}" for n in range(60) if n % 3 != 1}
         assert not there.twice_in_one_group
-        assert {each["number"] % 3 for each in program.of("checked")} == {2}
+        if module == "client4":  # Java 5 finds no broker for its own decision: all wait for the check
+            assert {each["number"] % 3 for each in program.of("checked")} == {2}
 
 
 def test_go_which_knows_no_logical_queues(cluster: LocalCluster, mqadmin: Tool, tmp_path: Path) -> None:
@@ -113,6 +114,7 @@ def test_go_which_knows_no_logical_queues(cluster: LocalCluster, mqadmin: Tool, 
     print("Go failed:", len(failed), "stored:", len(there.bodies), "twice:", there.twice_in_one_group)
     print(Counter(error[:100] for error in producer.errors))
     assert there.bodies >= set(bodies(COUNT)) - failed
+    assert not there.twice_in_one_group
     assert len(failed) <= KILLS * GO_SENDERS, "only a send that is under way during an election may run out of time"
     assert set(read["bodies"]) == there.bodies
 
