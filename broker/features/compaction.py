@@ -13,15 +13,16 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
+from collections.abc import Awaitable, Callable
 from hashlib import blake2b
-from typing import Final
+from typing import Final, TypeVarTuple
 
 import trio
 
 from broker.features.feature import Feature
-from broker.log.requests import OutcomeUnknown
+from broker.log.requests import Refused
 from broker.metadata.ops import Compacted, CompactedTopicPut, queue_of, tid_of
-from broker.replication.base import Busy
+from broker.replication.base import Busy, ReplicatorError
 from broker.store.errors import StoreError
 from broker.store.queue_index import Blocks
 from trimq.errors import RecordError
@@ -33,22 +34,31 @@ __all__ = ["Compaction"]
 
 log = logging.getLogger(__name__)
 
+Ts = TypeVarTuple("Ts")
+
 LOOK_EVERY_S: Final = 5.0
 BUSY_PAUSE_S: Final = 0.05
+QUEUES_AT_ONCE: Final = 16
+"""Their messages lie in the same entries, so side by side they share each read from the disk."""
 KEYS_MAX: Final = 250_000
-"""New keys that one pass takes in, at about 130 bytes of memory each. The next pass goes on from there."""
+"""Changed keys that these passes take in together, at about 130 bytes of memory each. Later ones go on from there."""
 NEW_BYTES_MIN: Final = 1 << 20
 """Less than this is not worth a pass for its size alone."""
 GROWTH: Final = 3
 """Blocks are written anew when the log has grown by a segment and so many times the size of all of them."""
 BLOCK_BYTES: Final = 64 << 10
-BLOCKS_IN_FLIGHT: Final = 16
+BLOCKS_IN_FLIGHT: Final = 8
 READ_COUNT: Final = 512
-READ_BYTES: Final = 256 << 10
+READ_BYTES: Final = 512 << 10
+GAP_MAX: Final = 64
+"""Reading so many superseded messages costs less than beginning another read."""
 
 
 class Compaction(Feature):
-    """Compacts one queue after the other, while this replica is the ready leader."""
+    """Compacts the queues that are due, while this replica is the ready leader."""
+
+    _room = 0
+    """What the running passes have left of `KEYS_MAX`."""
 
     async def run_term(self) -> None:
         """Until cancelled."""
@@ -61,14 +71,22 @@ class Compaction(Feature):
             await trio.sleep(LOOK_EVERY_S)
             queues = self._state.compacted
             reach = self._store.log.segment_bytes + GROWTH * sum(blocks.size for blocks in queues.values())
-            for key, blocks in sorted(queues.items()):
-                try:
-                    if await self._is_due(key, blocks, reach):
-                        await self.compact(key, blocks)
-                except (LookupError, StoreError, RecordError, OSError, OutcomeUnknown) as error:
-                    if topic := self._state.topics.by_id.get(tid_of(key)):
-                        place = {"topic": topic.name, "queue": queue_of(key), "error": str(error)}
-                        log.warning("a queue is not compacted this time", extra=place)
+            due = [each for each in sorted(queues.items()) if await self._tried(self._is_due, *each, reach)]
+            for first in range(0, len(due), QUEUES_AT_ONCE):
+                self._room = KEYS_MAX
+                async with trio.open_nursery() as nursery:
+                    for key, blocks in due[first : first + QUEUES_AT_ONCE]:
+                        nursery.start_soon(self._tried, self._compact, key, blocks)
+
+    async def _tried(self, work: Callable[[int, *Ts], Awaitable[object]], key: int, *more: *Ts) -> object:
+        """What the work for a queue gives; None when it fails, and the next look tries again."""
+        try:
+            return await work(key, *more)
+        except (LookupError, StoreError, RecordError, OSError, ReplicatorError, Refused) as error:
+            if self._replicator.is_ready and (topic := self._state.topics.by_id.get(tid_of(key))):
+                place = {"topic": topic.name, "queue": queue_of(key), "error": str(error)}
+                log.warning("a queue is not compacted this time", extra=place)
+            return None
 
     async def _is_due(self, key: int, blocks: Blocks, reach: int) -> bool:
         """Whether a queue holds more than `reach` bytes of the log back, has doubled, or has changes that grow old."""
@@ -84,7 +102,7 @@ class Compaction(Feature):
             return True
         return self._clock.wall_ms() - await store.store_time(key, blocks.end) >= store.config.retention.reserved_ms / 2
 
-    async def compact(self, key: int, blocks: Blocks) -> None:
+    async def _compact(self, key: int, blocks: Blocks) -> None:
         """One pass. Raises `StoreError`, `OSError`, and as `Intake.apply`."""
         free, total = self._store.space
         if total and free < blocks.size:
@@ -98,9 +116,7 @@ class Compaction(Feature):
         held = bytearray()
         at = first = held_end = written = 0
         while at < end:
-            if at >= clean:
-                at = offsets[bisect_left(offsets, at)]
-            data, at = await self._read(key, at)
+            data, at = await self._read(key, *((at, READ_COUNT) if at < clean else _next_run(offsets, at)))
             for head in iter_records(data):
                 offset = head.queue_offset
                 if offset >= end or newest.get(_identity(head), offset) != offset:
@@ -123,16 +139,18 @@ class Compaction(Feature):
         """The newest offset of each key from `at` on, and up to where that holds."""
         newest: dict[bytes, int] = {}
         end = self._store.queues.next_offset(key)
-        while at < end and len(newest) < KEYS_MAX:
-            data, at = await self._read(key, at)
+        while at < end and (self._room > 0 or not newest):
+            data, at = await self._read(key, at, READ_COUNT)
+            known = len(newest)
             for head in iter_records(data):
                 newest[_identity(head)] = head.queue_offset
+            self._room -= len(newest) - known
         return newest, at
 
-    async def _read(self, key: int, at: int) -> tuple[bytes, int]:
+    async def _read(self, key: int, at: int, count: int) -> tuple[bytes, int]:
         """Some records from an offset on, and where to read on."""
         await trio.lowlevel.checkpoint()
-        found = await self._store.get_from_disk(key, at, READ_COUNT, READ_BYTES, None)
+        found = await self._store.get_from_disk(key, at, count, READ_BYTES, None)
         if not found.count:
             raise StoreError(f"offset {at} cannot be read")
         return b"".join(found.parts), found.next_offset
@@ -150,6 +168,17 @@ class Compaction(Feature):
             else:
                 self._counters.compaction_bytes += len(records)
                 return
+
+
+def _next_run(offsets: list[int], at: int) -> tuple[int, int]:
+    """The first of these offsets from `at` on, and how many messages to read for it and its close neighbours."""
+    row = bisect_left(offsets, at)
+    first = last = offsets[row]
+    for offset in offsets[row + 1 : row + READ_COUNT]:
+        if offset - last > GAP_MAX or offset - first >= READ_COUNT:
+            break
+        last = offset
+    return first, last - first + 1
 
 
 def _identity(head: RecordHead) -> bytes:
