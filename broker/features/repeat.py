@@ -132,6 +132,8 @@ class Repeats(DeliveryLoop):
         """Code 9050: make a schedule or replace it. While its times stay the same, so does its next occurrence."""
         header, body = _ScheduleHeader.from_ext(request.ext), bytes(request.command.body)
         raw = properties.without(header.properties.encode(errors="replace"), *_OF_ONE_SEND)
+        if properties.get(raw, properties.EXPIRES.encode()):
+            raise _bad("a repeating message takes no time to live: let its consumer look at SCHEDULED_FOR")
         self._check(header, len(body) + len(raw))
         await self._peers.raise_level(LEVEL_4, "repeating messages")
         tables, tid = self._intake.view.tables, self._topic(header.topic).tid

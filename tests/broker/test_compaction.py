@@ -48,17 +48,18 @@ async def compacted(sim: Simulation) -> None:
     assert await sim.until(lambda: all(each.end == ends(key) for key, each in replica.state.compacted.items()), 10)
 
 
-async def outlive_the_log(sim: Simulation, mq: Client) -> None:
+async def outlive_the_log(sim: Simulation, mq: Client, rounds: int = 80) -> None:
     """Until no node that runs has any of the segments that there are now."""
     end = leader(sim).store.dispatched_end
     stores = [replica.store for node in sim.nodes for replica in node.replicas()]
-    with trio.fail_after(60):
-        while any(store.log.first_position < end for store in stores):
-            await mq.send("other", sim.rng.randbytes(SEGMENT * 3 // 4))
-            await trio.sleep(0.7)
-            for store in stores:
-                await store.snapshot()
-                await store.retain()
+    while any(store.log.first_position < end for store in stores):
+        if (rounds := rounds - 1) < 0:
+            raise TimeoutError
+        await mq.send("other", sim.rng.randbytes(SEGMENT * 3 // 4))
+        await trio.sleep(0.7)
+        for store in stores:
+            await store.snapshot()
+            await store.retain()
 
 
 async def update(mq: Client, topic: str, attributes: str, queues: int = 1) -> Command:
@@ -129,6 +130,19 @@ async def test_a_table_outlives_retention_a_power_cut_and_an_installation(sim: S
                     found |= {" ".join(each.keys): each.body for each in batch.messages}
                     at = batch.next_offset
             assert found == values, "without the tombstone"
+
+
+@simulate(1, settings=SETTINGS)
+async def test_retention_waits_while_compaction_stands_still(sim: Simulation) -> None:
+    async with sim.client() as mq:
+        await mq.admin.create_topic("T", queues=1, compacted=True)
+        await mq.send("T", "kept", keys=["a"])
+        for _ in ("as it was sent", "in a block"):
+            with patch.object(compaction.Compaction, "_is_due", side_effect=OSError), pytest.raises(TimeoutError):
+                await outlive_the_log(sim, mq, rounds=12)
+            await outlive_the_log(sim, mq)
+        async with mq.table("T") as table:
+            assert table == {"a": b"kept"}
 
 
 @simulate(1, settings=SETTINGS)

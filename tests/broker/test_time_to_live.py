@@ -82,3 +82,6 @@ async def test_a_time_that_cannot_be_meant_is_refused(sim: Simulation) -> None:
                 await mq.send("T", "x", **fields)
         with pytest.raises(BadRequest, match="ttl is int, not timedelta"):
             await mq.send("T", "x", ttl=30)
+        await mq.admin.create_topic("T")
+        with pytest.raises(BadRequest, match=r"time to live|ttl"):
+            await mq.repeat("T", b"x", name="hourly", cron="0 * * * *", ttl=LONG)

@@ -164,7 +164,7 @@ def with_moves(plan: Plan) -> Plan:
 def with_compaction(plan: Plan) -> Plan:
     """The same faults for a compacted topic in a log that is kept for seconds, which moves cannot be judged in."""
     plan = replace(with_moves(plan), features=("compaction",), groups=1, retention_s=2, segment_bytes=64 << 10)
-    return replace(plan, body_bytes=6_000, pause_s=0.3, bursts=(1, 4))
+    return replace(plan, body_bytes=6_000, pause_s=0.12)
 
 
 def _returns(seed: int) -> tuple[str, ...]:

@@ -39,7 +39,7 @@ class Compaction(Feature):
         self.stack.enter_context(
             patch.multiple(
                 compaction,
-                LOOK_EVERY_S=0.5,
+                LOOK_EVERY_S=self.rng("pace").choice((0.5, 0.5, 0.5, 12.0)),  # the last: retention has to wait
                 NEW_BYTES_MIN=1,
                 BLOCK_BYTES=2_000,
                 BLOCKS_IN_FLIGHT=2,
