@@ -121,6 +121,7 @@ class History:
     """(consumer group, queue) to the committed offsets that the cluster told, in the order of the answers."""
     deliveries: dict[Value, int] = field(default_factory=dict)
     """How often a value reached a consumer of the drill."""
+    slowest_send_s: float = 0.0
     client_errors: int = 0
     short: int = 0
     """Sends that a master stored without the slaves it should have waited for."""
@@ -174,6 +175,7 @@ class Sender:
         self.in_flight += 1
         self._begun.set()
         message = Message(topic=queue.topic, body=make_body(value, self.body_bytes))
+        begun = trio.current_time()
         try:
             receipt = await self.producer.send(message, queue=queue)
         except NotStored:
@@ -188,6 +190,7 @@ class Sender:
             self.history.short += 1  # stored in fewer places than asked: no acknowledgement in the promise's sense
         finally:
             self.in_flight -= 1
+            self.history.slowest_send_s = max(self.history.slowest_send_s, trio.current_time() - begun)
         return None
 
 

@@ -450,6 +450,7 @@ def _print_verdict(verdict: Verdict) -> None:
         table.add_row(name, f"{getattr(verdict, name):,}", style="dim")
     for label, times in (("next OK", verdict.failover_ms), ("longest without", verdict.stall_ms)):
         table.add_row(label, " · ".join(f"{key} {value:.0f} ms" for key, value in times.items()) or "-")
+    table.add_row("slowest send", f"{verdict.slowest_send_ms} ms")
     console = Console(width=None if sys.stdout.isatty() else 120)
     console.print(table)
     for example in verdict.examples:

@@ -77,6 +77,8 @@ class Verdict:
     failover_ms: dict[str, float] = field(default_factory=dict)
     stall_ms: dict[str, float] = field(default_factory=dict)
     """The longest stretch without an OK, over the rounds."""
+    slowest_send_ms: int = 0
+    """The longest that any one send took, in any group."""
     invalid: str = ""
     """Why the run proves nothing; empty when it does."""
     examples: list[str] = field(default_factory=list)
@@ -116,6 +118,7 @@ def judge(history: History) -> Verdict:
     verdict.unknown = outcomes.count(Outcome.UNKNOWN)
     verdict.redelivered = sum(times - 1 for times in history.deliveries.values())
     verdict.client_errors = history.client_errors
+    verdict.slowest_send_ms = round(history.slowest_send_s * 1000)
     verdict.short = history.short
     return verdict
 
