@@ -28,6 +28,7 @@ from broker.store.fs_memory import MemoryFileSystem
 from broker.store.marks import MarkValues
 from tests.auth.test_access import make, policy
 from tests.broker.support import User, messages
+from tests.compat.stored import unpack
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.system import TrioNetwork
 from trimq.standalone import open_standalone
@@ -67,8 +68,7 @@ async def told(admin: User) -> dict[str, Any]:
 
 @pytest.mark.parametrize("archive", sorted(HERE.glob("accounts-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
 def test_a_stored_account_may_do_what_it_might(archive: Path, tmp_path: Path) -> None:
-    with tarfile.open(archive) as packed:
-        packed.extractall(tmp_path, filter="data")
+    unpack(archive, tmp_path)
     expected = json.loads((tmp_path / "told.json").read_text())
 
     async def read_back() -> None:

@@ -20,6 +20,7 @@ import trio
 import trimq
 from broker.config import BrokerConfig, FlushDiskType
 from broker.features import compaction
+from tests.compat.stored import unpack
 from trimq.standalone import open_standalone
 
 HERE = Path(__file__).parent
@@ -29,9 +30,7 @@ QUEUES = [trimq.Queue("T", "stored", number) for number in (0, 1)]
 
 @pytest.mark.parametrize("archive", sorted(HERE.glob("compaction-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
 def test_stored_blocks_and_times_to_live_hold(archive: Path, tmp_path: Path) -> None:
-    with tarfile.open(archive) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # Python has it from 3.11.4 on
-        packed.extractall(tmp_path)
+    unpack(archive, tmp_path)
 
     async def read_back() -> None:
         async with (

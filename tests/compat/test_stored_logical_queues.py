@@ -18,6 +18,7 @@ import trio
 
 import trimq
 from broker.config import BrokerConfig, FlushDiskType
+from tests.compat.stored import unpack
 from trimq.cli.admin.session import Session
 from trimq.cli.admin.spread import Placement
 from trimq.client.requests import BrokerApi
@@ -32,8 +33,7 @@ OWN, CAME = (trimq.Queue("T", LOGICAL_GROUP, number) for number in (0, 1))
 
 @pytest.mark.parametrize("archive", sorted(HERE.glob("logical-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
 def test_stored_logical_queues_go_on(archive: Path, tmp_path: Path) -> None:
-    with tarfile.open(archive) as packed:
-        packed.extractall(tmp_path, filter="data")
+    unpack(archive, tmp_path)
 
     async def read_back() -> None:
         async with (

@@ -18,6 +18,7 @@ import trio
 import trimq
 from broker.config import BrokerConfig, FlushDiskType
 from tests.backup.test_backup import run
+from tests.compat.stored import unpack
 from trimq.standalone import open_standalone
 
 HERE = Path(__file__).parent
@@ -33,8 +34,7 @@ async def said(namesrv: str, *words: object) -> str:
 @pytest.mark.parametrize("archive", sorted(HERE.glob("retention-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
 @pytest.mark.parametrize("store", ["store", "restored"])
 async def test_what_was_purged_stays_away_and_the_rest_is_there(archive: Path, store: str, tmp_path: Path) -> None:
-    with tarfile.open(archive) as packed:
-        packed.extractall(tmp_path, filter="data")
+    unpack(archive, tmp_path)
     async with open_standalone(tmp_path / store, configure=CONFIG) as server:
         if store == "restored":
             assert "2 delayed ones" in await said(server.namesrv, "restore", tmp_path / "backup")

@@ -17,6 +17,7 @@ import trio
 
 import trimq
 from tests.backup.test_backup import run
+from tests.compat.stored import unpack
 from tests.compat.test_stored_retention import CONFIG, HERE, TOPICS
 from trimq.standalone import open_standalone
 
@@ -24,9 +25,7 @@ from trimq.standalone import open_standalone
 @pytest.mark.trio
 @pytest.mark.parametrize("archive", sorted(HERE.glob("schedules-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
 async def test_all_are_there_and_a_backup_says_that_it_lacks_the_schedules(archive: Path, tmp_path: Path) -> None:
-    with tarfile.open(archive) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
-        packed.extractall(tmp_path)
+    unpack(archive, tmp_path)
     async with open_standalone(tmp_path / "store", configure=CONFIG) as server, trimq.connect(server.namesrv) as mq:
         assert [(each.name, each.zone) for each in await mq.admin.schedules()] == [
             (topic, "Asia/Tokyo") for topic in sorted(TOPICS)

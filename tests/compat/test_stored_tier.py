@@ -18,6 +18,7 @@ import trio
 import trimq
 from broker.config import BrokerConfig
 from tests.broker.cluster import until
+from tests.compat.stored import unpack
 from trimq.standalone import open_standalone
 
 HERE = Path(__file__).parent
@@ -37,9 +38,7 @@ def config(directory: Path) -> BrokerConfig:
 @pytest.mark.trio
 @pytest.mark.parametrize("archive", sorted(HERE.glob("tier-*.tar.xz")), ids=lambda path: path.name.split(".")[0])
 async def test_what_has_moved_is_read(archive: Path, tmp_path: Path) -> None:
-    with tarfile.open(archive) as packed:
-        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4 on
-        packed.extractall(tmp_path)
+    unpack(archive, tmp_path)
     async with (
         open_standalone(tmp_path / "store", configure=config(tmp_path)) as server,
         trimq.connect(server.namesrv) as mq,
