@@ -136,3 +136,21 @@ def test_a_leader_that_is_stopped_costs_its_clients_less_than_100_ms() -> None:
     run_simulation(stops, seed=7)
     print("pauses of clients in ms:", *(round(1000 * pause) for pause in pauses))
     assert max(pauses) < 0.1
+
+
+def test_sends_that_wait_for_their_first_route_keep_the_order_of_their_calls() -> None:
+    async def scenario(sim: Simulation) -> None:
+        offsets: list[int] = []
+
+        async def send(batch: bool) -> None:
+            number = len(offsets)
+            offsets.append(-1)
+            messages = [Message(topic="orders", body=b"x", order_key="k") for _ in range(1 + batch)]
+            offsets[number] = (await producer.send_batch(messages))[0].offset
+
+        async with sim.client() as mq, mq.producer() as producer, trio.open_nursery() as nursery:
+            for number in range(40):
+                nursery.start_soon(send, number % 4 == 0)
+        assert offsets == sorted(set(offsets))
+
+    run_simulation(scenario, seed=1)

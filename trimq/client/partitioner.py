@@ -119,6 +119,8 @@ class Spreads:
         self._is_healthy = is_healthy
         """Of a queue's lane: whether what is sent there goes through, as far as we know."""
         self.known: dict[str, Spread] = {}
+        self.awaited: dict[str, dict[Callable[[Spread], None], None]] = {}
+        """By topic: what is called, in this order, in the moment in which its spread is opened."""
 
     async def find(self, topic: str) -> Spread:
         """The topic's spread, opened by its first send. Waits a little for a route. Raises `NoRoute`, `BadRequest`."""
@@ -159,6 +161,8 @@ class Spreads:
         start = self._instance.rng.randrange(len(queues))
         spread = self.known[topic] = Spread(queues, start=start, provisional_until=until)
         self._instance.routes.want(topic)
+        for enter in self.awaited.pop(topic, ()):
+            enter(spread)
         return spread
 
     def moved_on(self, queue: Queue) -> None:

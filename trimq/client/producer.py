@@ -15,7 +15,7 @@ A topic that does not exist yet gets its first messages on all groups, so that i
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -155,11 +155,13 @@ class Producer:
         Failovers, lost connections and refusals that pass are dealt with inside. Cancelled from outside: as at the
         deadline, but what is raised is the cancellation; sending the same `Message` again is safe then, too.
         """
+        outgoing = prepare(message, self._compress_over, self._compression)
         spread = self._spreads.known.get(message.topic)
         if spread is None:
-            slot = await self._admit(message, queue)
+            until = bounded_deadline(self._instance.default_timeout)
+            slot = await self._in_order(message.topic, partial(self._put_in, message, queue, outgoing, until=until))
         else:
-            slot = self._put_in(message, queue, prepare(message, self._compress_over, self._compression), spread)
+            slot = self._put_in(message, queue, outgoing, spread)
         await self._in_hand.wait_for(slot)
         return _receipt(slot)
 
@@ -180,14 +182,21 @@ class Producer:
             raise BadRequest("a batch cannot be delayed", advice="send delayed messages one by one")
         _check_no_priority(messages)
         outgoing = [prepare(message, NEVER_COMPRESS) for message in messages]
-        spread = await self._spreads.find(head.topic)
         sent_to = next((message._sent_to for message in messages if message._sent_to is not None), None)
-        target = sent_to or queue or spread.choose(head)
         pinned = sent_to is not None or queue is not None or head.order_key is not None
         deadline, bounded = bounded_deadline(self._instance.default_timeout)
         again = sent_to is not None
-        slots = [Slot(each, target, self._sink, pinned=pinned, again=again, deadline=deadline) for each in outgoing]
-        return await self._send_together(slots, bounded=bounded)
+        slots: list[Slot] = []
+
+        def put_in(spread: Spread) -> Slot:
+            target = sent_to or queue or spread.choose(head)
+            slots.extend(
+                Slot(each, target, self._sink, pinned=pinned, again=again, deadline=deadline) for each in outgoing
+            )
+            return self._put_together(slots, bounded=bounded)
+
+        await self._in_hand.wait_for(await self._in_order(head.topic, put_in))
+        return [_receipt(slot) for slot in slots]
 
     async def send_atomic(self, messages: Sequence[Message], /) -> Sequence[Receipt]:
         """Store messages of several topics as one entry of one replica group's log: all or none, for every reader.
@@ -215,7 +224,8 @@ class Producer:
             slot = Slot(each, together, self._sink, pinned=True, again=sent_to is not None, deadline=deadline)
             slot.target = target
             slots.append(slot)
-        return await self._send_together(slots, bounded=bounded)
+        await self._in_hand.wait_for(self._put_together(slots, bounded=bounded))
+        return [_receipt(slot) for slot in slots]
 
     async def send_oneway(self, message: Message, /, *, queue: Queue | None = None) -> None:
         """Hand a message to the connection and forget it: no answer, no repetition, no receipt.
@@ -307,6 +317,34 @@ class Producer:
 
     # A message's way in
 
+    async def _in_order(self, topic: str, put_in: Callable[[Spread], Slot]) -> Slot:
+        """Put in as soon as the topic has a route, in the order of the calls: tasks that wait wake in any order."""
+        self._in_hand.check_open()
+        if topic in self._spreads.known:
+            return put_in(self._spreads.known[topic])
+        entered: list[Slot] = []
+
+        def enter(spread: Spread) -> None:
+            with suppress(Exception):  # met again below, in the task that it belongs to
+                entered.append(put_in(spread))
+
+        awaited = self._spreads.awaited.setdefault(topic, {})
+        awaited[enter] = None
+        try:
+            await self._spreads.find(topic)
+        except TrimqError:
+            if not entered:
+                raise
+        except BaseException:
+            if entered:
+                self._in_hand.give_up(entered[0], "cancelled")
+            raise
+        finally:
+            del awaited[enter]
+            if not self._spreads.awaited.get(topic):
+                self._spreads.awaited.pop(topic, None)
+        return entered[0] if entered else put_in(self._spreads.known[topic])
+
     async def _admit(
         self,
         message: Message,
@@ -349,8 +387,8 @@ class Producer:
         self._in_hand.submit((slot,))
         return slot
 
-    async def _send_together(self, slots: Sequence[Slot], *, bounded: bool) -> Sequence[Receipt]:
-        """One bundle: all or none."""
+    def _put_together(self, slots: Sequence[Slot], *, bounded: bool) -> Slot:
+        """One bundle: all or none. Its first slot stands for it."""
         bundle = tuple(slots)
         began = anyio.current_time() if self._tracer is not None else 0.0
         for slot in bundle:
@@ -358,8 +396,7 @@ class Producer:
             slot.bundle = bundle
             slot.bounded = bounded
         self._in_hand.submit(bundle)
-        await self._in_hand.wait_for(bundle[0])
-        return [_receipt(slot) for slot in bundle]
+        return bundle[0]
 
     async def _next_queue(self, message: Message) -> Queue:
         spread = await self._spreads.find(message.topic)
