@@ -394,7 +394,8 @@ class TransactionProcessor(Feature):
             return True
         unique = (properties.get(half.properties, b"UNIQ_KEY") or b"").decode(errors="replace")
         place = offset_message_id(half.store_host, half.position)
-        return {unique, place}.isdisjoint((header.msg_id, header.transaction_id))
+        named = {header.msg_id, header.transaction_id} - {""}
+        return named.isdisjoint((unique, place)) if named else _real_topic(half) in logical or passed_on
 
     async def _half(self, header: EndTransactionHeader) -> Record:
         record = await self._read(header.commit_log_offset)
