@@ -21,7 +21,7 @@ from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
 
-from tests.sim.campaign import ENOUGH_SEEDS, FAULT_S, Campaign, run_campaign
+from tests.sim.campaign import ENOUGH_SEEDS, FAULT_S, Campaign, run_campaign, without_history
 from tests.sim.features.compaction import Compaction
 from tests.sim.features.moves import Moves
 from tests.sim.plan import Plan, draw_plan, with_compaction, with_moves
@@ -101,7 +101,8 @@ def _single(plans: list[Plan], states: tuple[str, ...], jobs: int, *, verbose: b
     reached: Counter[str] = Counter()
     failed = []
     with multiprocessing.get_context("spawn").Pool(jobs) if jobs > 1 and not verbose else nullcontext() as pool:
-        results = pool.imap(_run, plans) if pool else (_run(plan, verbose=verbose) for plan in plans)
+        keep = sys.stdout.write if verbose else None
+        results = pool.imap(without_history, plans) if pool else (simulate(plan, keep=keep) for plan in plans)
         for plan, result in zip(plans, results, strict=True):
             print(f"plan: {plan}")
             _tell(result)
@@ -111,10 +112,6 @@ def _single(plans: list[Plan], states: tuple[str, ...], jobs: int, *, verbose: b
         print("reached: " + ", ".join(f"{state} {reached[state]}" for state in (*states, "kills")))
         print(f"{len(plans)} seeds, with violations: {failed or 'none'}")
     return 1 if failed else 0
-
-
-def _run(plan: Plan, *, verbose: bool = False) -> Result:
-    return replace(simulate(plan, keep=sys.stdout.write if verbose else None), history=None)
 
 
 def _changed(plan: Plan, changes: list[str]) -> Plan:

@@ -20,10 +20,10 @@ from dataclasses import dataclass, field
 from multiprocessing.pool import AsyncResult
 
 from tests.sim.features.mix import RARE_STATES, STATES
-from tests.sim.plan import draw_plan
+from tests.sim.plan import Plan, draw_plan
 from tests.sim.run import Result, simulate
 
-__all__ = ["ENOUGH_SEEDS", "FAULT_S", "MUST_BE_REACHED", "Campaign", "commit_id", "run_campaign"]
+__all__ = ["ENOUGH_SEEDS", "FAULT_S", "MUST_BE_REACHED", "Campaign", "commit_id", "run_campaign", "without_history"]
 
 FAULT_S = 14.0
 ENOUGH_SEEDS = 50
@@ -132,10 +132,16 @@ class _Done:
     processor_s: float
 
 
+def without_history(plan: Plan) -> Result:
+    """A run in a worker: its history is large, and nobody asks."""
+    result = simulate(plan)
+    result.history = None
+    return result
+
+
 def _one(seed: int, fault_s: float) -> _Done:
     begun = time.process_time()
-    result = simulate(draw_plan(seed, fault_s))
-    result.history = None  # large, and nobody asks
+    result = without_history(draw_plan(seed, fault_s))
     return _Done(result, time.process_time() - begun)
 
 
