@@ -33,7 +33,7 @@ CI_FIXED_SEEDS = 12
 CI_NEW_SEEDS = 12
 CI_FAULT_S = 8.0
 MOVES_FAULT_S = 8.0
-"""A second with moves costs several times as much as another."""
+"""Shorter, since every run with moves has several groups and so costs more."""
 SHRUNK_MAX = 3
 """So many failing seeds are made smaller; the others are only named."""
 
