@@ -17,7 +17,7 @@ from broker.features.long_poll import PER_LINK_MAX, HeldPull, HoldTable
 from broker.features.pop import choosing
 from broker.features.pull import PullProcessor
 from broker.filter.sql import LENGTH_MAX
-from broker.log import terms
+from broker.log import batch
 from broker.process import open_broker
 from broker.replication.base import Busy
 from broker.server import http_status
@@ -157,7 +157,7 @@ def test_messages_that_wait_for_the_disk(more: int, monkeypatch: pytest.MonkeyPa
         replica.put(body=bytes(1 << 20))
     batches = replica.intake.terms.leading.batches
     batches.close()
-    monkeypatch.setattr(terms, "QUEUED_BYTES_MAX", batches.closed_bytes - more)
+    monkeypatch.setattr(batch, "QUEUED_BYTES_MAX", batches.closed_bytes - more)
     if more <= 0:
         replica.put()
         return

@@ -10,7 +10,7 @@ import json
 import zlib
 from base64 import b64encode
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass
 from struct import pack_into
 from types import SimpleNamespace
 from typing import Any, cast
@@ -315,7 +315,7 @@ def _records(data: bytes) -> object:
     unpack_records(data, check_body=False)
     properties_of(data)
     found = columns_of(data, len)
-    assert astuple(found) == astuple(walk_carefully(data, len))
+    assert (found) == (walk_carefully(data, len))
     return found
 
 

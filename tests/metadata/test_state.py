@@ -111,9 +111,9 @@ def test_an_unknown_op_stops_the_group_and_names_the_reason() -> None:
         term=1,
         lineage=1,
         commit_hint=0,
-        control=cbor2.dumps([1, 5, [[60, "new"]]]),
+        control=cbor2.dumps([1, 5, [[250, "new"]]]),
     )
-    with pytest.raises(ops.NewerVersion, match="op code 60"):
+    with pytest.raises(ops.NewerVersion, match="op code 250"):
         state.apply_control(entry, entry.control)
 
 

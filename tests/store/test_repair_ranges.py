@@ -37,7 +37,7 @@ async def _copies(entries: int, size: int) -> tuple[MemoryFileSystem, MemoryFile
 def _storage(log: CommitLog, fs: MemoryFileSystem) -> RaftStorage:
     own: Any = None
     detail: Any = None  # both only for a group that would be formed here
-    return RaftStorage(log, fs, own, detail, lambda: 0, lambda: 0, sync=lambda: True, took=lambda _: None)
+    return RaftStorage(log, fs, own, detail, lambda: 0, lambda: 0)
 
 
 async def _mend(log: CommitLog, fs: MemoryFileSystem, peer: CommitLog, peer_fs: MemoryFileSystem) -> int:
