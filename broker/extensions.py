@@ -35,10 +35,10 @@ from trimq.wire.headers.send import SendHeader
 
 if TYPE_CHECKING:
     from broker.log.admission import Intake
-    from broker.replication.base import ReplyTo
     from broker.server.dispatcher import Route
     from broker.server.metrics import Counters
     from broker.server.request import Request, Typed
+    from trimq.remoting.server import ReplyTo
 
 __all__ = ["Extensions", "Message", "Refuse"]
 

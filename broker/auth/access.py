@@ -28,13 +28,13 @@ from broker.auth.rights import ADMIN, OPEN, Need, Right
 from broker.log.requests import Refused
 from broker.metadata.accounts import AccountPut
 from broker.metadata.ops import decode_payload
-from broker.replication.base import ReplyTo
 from broker.store.entry import EntryKind
 from broker.store.errors import StoreError
 from trimq.errors import ProtocolError
 from trimq.logs import ThrottledLog
 from trimq.message.names import DLQ_PREFIX, RETRY_PREFIX, reply_topic
 from trimq.remoting.listening import host_of
+from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import ResponseCode, code_name
 from trimq.wire.command import Command, decode, encode_response
 from trimq.wire.requests import peek_code

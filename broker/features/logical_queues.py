@@ -37,7 +37,7 @@ from broker.features.send_back import SendBackProcessor
 from broker.log.requests import ONLY_REPEAT
 from broker.metadata.ops import LEVEL_4, LogicalTopicPut, TopicPut, Trim, key_of, tid_of
 from broker.metadata.queue_mapping import OPEN, UNDECIDED, Chain, Piece
-from broker.replication.base import ReplicatorError, ReplyTo
+from broker.replication.base import ReplicatorError
 from broker.server.request import Refused, Request, Typed
 from broker.store.errors import StoreError
 from broker.store.message_store import NeedDisk
@@ -47,7 +47,7 @@ from trimq.message.ids import host_text
 from trimq.message.names import LOGICAL_GROUP, TRANSIT_TOPIC
 from trimq.message.record import Record, renumbered, unpack_records
 from trimq.remoting.listening import CROWDED_BYTES
-from trimq.remoting.server import Connection
+from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.body.heartbeat import MQ, LockRequest, LockResponse
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.body.running import reset_body

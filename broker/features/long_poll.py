@@ -20,7 +20,7 @@ from typing import Final, Generic, TypeVar
 import trio
 
 from broker.filter.selection import Selection
-from broker.replication.base import ReplyTo
+from trimq.remoting.server import ReplyTo
 
 __all__ = ["SLOT_S", "Held", "HeldPull", "HoldTable", "Holding", "LongPolling", "Rerun"]
 

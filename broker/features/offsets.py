@@ -76,8 +76,8 @@ from trimq.wire.headers.offset import OffsetResponse, QueryOffsetHeader, ResetCl
 from trimq.wire.headers.pull import PullFlag, PullHeader
 
 if TYPE_CHECKING:
-    from broker.replication.base import ReplyTo
     from broker.store.message_store import MessageStore
+    from trimq.remoting.server import ReplyTo
 
 __all__ = ["FirstOffset", "Leaderless", "NotInMemory", "OffsetCommits", "OffsetResets"]
 

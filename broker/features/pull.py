@@ -44,7 +44,7 @@ from trimq.wire.headers.pull import PullFlag, PullHeader
 from trimq.wire.responses import encode_pull_head
 
 if TYPE_CHECKING:
-    from broker.replication.base import ReplyTo
+    from trimq.remoting.server import ReplyTo
 
 __all__ = ["PullProcessor", "Redirect", "check_type", "parse_failed"]
 

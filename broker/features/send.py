@@ -32,7 +32,7 @@ from broker.metadata.groups import settings_of
 from broker.metadata.ops import CompactedTopicPut, LogicalTopicPut, Progress
 from broker.metadata.topics import TopicInfo
 from broker.metadata.transactions import OPEN_MAX
-from broker.replication.base import Busy, NotLeader, ReplyTo
+from broker.replication.base import Busy, NotLeader
 from broker.server.request import IsLogical, Refused, Typed, later
 from broker.store.errors import StoreError
 from trimq.errors import BadName, ProtocolError, RecordError
@@ -41,6 +41,7 @@ from trimq.message.batch import BatchElement, iter_batch
 from trimq.message.ids import offset_message_id
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import Record
+from trimq.remoting.server import ReplyTo
 from trimq.wire.body.atomic import AtomicMessage, decode_atomic, encode_places
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import encode_response

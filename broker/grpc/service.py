@@ -20,14 +20,12 @@ from hashlib import sha1
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.pop.choosing import PopWaits
-from broker.grpc.messages import received
+from broker.grpc.messages import ACCEPTED, Sending, received
 from broker.grpc.receiving import Assigning, Receiving
 from broker.grpc.renewal import Renewal
-from broker.grpc.sending import ACCEPTED, Sending
 from broker.metadata.groups import settings_of
 from trimq.grpc import rocketmq_pb2 as pb
-from trimq.grpc.calls import Client, Clients, Exchange, Kind, Steps
-from trimq.grpc.decisions import Decisions, transaction_id
+from trimq.grpc.calls import Client, Clients, Decisions, Exchange, Kind, Steps, transaction_id
 from trimq.grpc.route import EVERY_TYPE, Routing
 from trimq.grpc.settings import answer
 from trimq.grpc.status import OK, Code, Refusal, status_of

@@ -29,7 +29,8 @@ from broker.log.terms import IntakeConfig, LogView, Terms, told
 from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupPut, LogicalTopicPut, Op, Scalar, TopicDel, TopicPut, encode_op, key_of
 from broker.metadata.topics import TopicInfo
-from broker.replication.base import EntryFate, NotLeader, Outcome, Replies, Settled
+from broker.replication.base import EntryFate, NotLeader, Outcome, Settled
+from trimq.remoting.server import Replies
 from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:

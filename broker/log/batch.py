@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final
 from broker.log.offset_commits import ROW_BYTES, ROWS_MAX, OffsetCommits, tell_all
 from broker.log.requests import Answer, RunAnswer, illegal, tell_trouble
 from broker.metadata.ops import Op, OwnRecords, ProducerRun, Producers, assemble, encode_op
-from broker.replication.base import OK, Busy, EntryFate, Fate, Outcome, Owner, Replies, Settled, TooFewInSync
+from broker.replication.base import OK, Busy, EntryFate, Fate, Outcome, Owner, Settled, TooFewInSync
 from broker.store.entry import (
     ENTRY_MAX_BYTES,
     HEADER_BYTES,
@@ -37,6 +37,7 @@ from broker.store.entry import (
     seal_entry,
     seal_filler,
 )
+from trimq.remoting.server import Replies
 
 if TYPE_CHECKING:
     from broker.histogram import PutTimes

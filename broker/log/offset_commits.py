@@ -20,8 +20,9 @@ from typing import TYPE_CHECKING, Final
 from broker.log.requests import Answer, Refused, failure_frame, plain_ok
 from broker.metadata.offsets import FENCE_MS
 from broker.metadata.ops import GroupDel, OffsetsPut, Op, Reset, TopicDel, encode_op, key_of, queue_of, tid_of
-from broker.replication.base import OK, Outcome, Replies, Settled
+from broker.replication.base import OK, Outcome, Settled
 from broker.replication.base import EntryFate as Fate
+from trimq.remoting.server import Replies
 from trimq.wire.codes import ResponseCode
 
 if TYPE_CHECKING:

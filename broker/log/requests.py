@@ -12,16 +12,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
 from broker.metadata.ops import Op
-from broker.replication.base import (
-    NO_LEADER,
-    EntryFate,
-    LeaderHint,
-    Outcome,
-    ReplicatorError,
-    Replies,
-    ReplyTo,
-    Shortfall,
-)
+from broker.replication.base import NO_LEADER, EntryFate, LeaderHint, Outcome, ReplicatorError, Shortfall
+from trimq.remoting.server import Replies, ReplyTo
 from trimq.wire.codes import ResponseCode, SerializeType
 from trimq.wire.command import decode, encode, encode_response
 from trimq.wire.responses import encode_send_response, joined_ids, send_response_parts

@@ -73,7 +73,7 @@ from broker.metadata.producers import (
 )
 from broker.metadata.state import UNIQ_KEY
 from broker.metadata.topics import MULTI_TAG, TopicInfo
-from broker.replication.base import Busy, NotLeader, Outcome, ReplyTo
+from broker.replication.base import Busy, NotLeader, Outcome
 from broker.replication.base import EntryFate as Fate
 from broker.replication.resends import Suspect
 from trimq.errors import BadRequest
@@ -83,6 +83,7 @@ from trimq.message.ids import host_bytes, offset_message_id
 from trimq.message.properties import MAX_BYTES
 from trimq.message.properties import get as get_property
 from trimq.message.sysflag import MULTI_TAGS
+from trimq.remoting.server import ReplyTo
 from trimq.wire.body.atomic import encode_places
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import encode_response

@@ -21,8 +21,9 @@ from broker.log.metadata_ops import CreationRules
 from broker.log.offset_commits import OffsetCommits, OffsetCounters, ProvisionalOffsets
 from broker.log.requests import NO_HOST, Answer, SendAnswers, failure_frame
 from broker.metadata.ops import queue_of, tid_of
-from broker.replication.base import NO_LEADER, EntryFate, NotLeader, Outcome, Replies
+from broker.replication.base import NO_LEADER, EntryFate, NotLeader, Outcome
 from broker.replication.resends import TermTails, Unheard
+from trimq.remoting.server import Replies
 
 if TYPE_CHECKING:
     from broker.metadata.state import GroupState

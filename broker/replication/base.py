@@ -25,6 +25,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec import Struct
 
+from trimq.remoting.server import Replies
+
 if TYPE_CHECKING:
     from broker.store.entry import Entry, EntryId
 
@@ -52,8 +54,6 @@ __all__ = [
     "Replicas",
     "Replicator",
     "ReplicatorError",
-    "Replies",
-    "ReplyTo",
     "Role",
     "RoleEvent",
     "Settled",
@@ -136,57 +136,6 @@ class Outcome(Struct, frozen=True, gc=False):
 
 
 OK = Outcome(EntryFate.OK)
-
-
-class ReplyTo(Protocol):
-    """Where answers go: a client's connection, or the way back over a peer link for a forwarded request."""
-
-    peer: str
-    """`ip:port` of the client (for a forwarded request: of the original client)."""
-    local: str
-    """`ip:port` the client used to reach us."""
-
-    @property
-    def closed(self) -> bool:
-        """The connection is over: what is sent from now on does not arrive."""
-        ...
-
-    @property
-    def lost(self) -> bool:
-        """It is over, and what was sent last may not have arrived."""
-        ...
-
-    def send(self, frame: bytes) -> None:
-        """Queue one or several whole frames; never blocks; ignored when the connection is gone."""
-        ...
-
-
-class Replies:
-    """The answers of one pass of a loop, grouped so that every connection gets one `send`.
-
-    Settling callbacks add to it; the replicator flushes it once per pass, in the order of first use.
-    """
-
-    __slots__ = ("_frames",)
-
-    def __init__(self) -> None:
-        self._frames: dict[ReplyTo, list[bytes]] = {}
-
-    def add(self, reply: ReplyTo, frame: bytes) -> None:
-        """Queue `frame` for `reply`; frames of one connection keep their order."""
-        frames = self._frames.get(reply)
-        if frames is None:
-            self._frames[reply] = [frame]
-        else:
-            frames.append(frame)
-
-    def flush(self) -> None:
-        """Send everything, one call per connection."""
-        if not self._frames:
-            return
-        frames, self._frames = self._frames, {}
-        for reply, parts in frames.items():
-            reply.send(parts[0] if len(parts) == 1 else b"".join(parts))
 
 
 Settled = Callable[[Outcome, Replies], None]

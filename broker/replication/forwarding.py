@@ -34,9 +34,10 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import trio
 
-from broker.replication.base import EntryFate, LeaderHint, Outcome, Replicator, Replies, ReplyTo
+from broker.replication.base import EntryFate, LeaderHint, Outcome, Replicator
 from raft.codec import CodecError
 from raft.env import Signal
+from trimq.remoting.server import Replies, ReplyTo
 
 __all__ = [
     "ANSWERED",

@@ -31,12 +31,13 @@ from broker.auth.access import Access
 from broker.auth.rights import ADMIN, Right
 from broker.features.offsets import Leaderless
 from broker.log.requests import OutcomeUnknown, leader_ext
-from broker.replication.base import Busy, EntryFate, NotLeader, Outcome, Replicator, ReplyTo, Role, TooFewInSync
+from broker.replication.base import Busy, EntryFate, NotLeader, Outcome, Replicator, Role, TooFewInSync
 from broker.replication.forwarding import Forwarder
 from broker.server.metrics import Counters
 from broker.server.request import IsLogical, Refused, Request, Typed
 from broker.server.worker_pool import Lane
 from trimq.errors import ProtocolError
+from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command, decode, encode_response, response_to
 from trimq.wire.headers.base import Header

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from broker.log.requests import Answer, Refused
-from broker.replication.base import ReplyTo
 from trimq.remoting.listening import host_of, is_local
+from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import ResponseCode, SerializeType
 from trimq.wire.command import Command, encode_response
 from trimq.wire.requests import Request as Typed

@@ -13,12 +13,12 @@ from trio.testing import MockClock
 
 from broker.config import Strategy
 from broker.features.pull import PullProcessor
-from broker.replication.base import ReplyTo
 from broker.server.request import Typed
 from tests.broker.cluster import NAMESRV, in_sync, open_master_slave, until
 from tests.broker.support import LoopClock, World, open_user
 from trimq import Received, Start
 from trimq.client.client import Client, open_client
+from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pull import PullHeader
 

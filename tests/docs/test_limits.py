@@ -20,7 +20,7 @@ from trimq.message import compression, properties
 from trimq.remoting import gateway
 from trimq.remoting.server import Limits
 from trimq.remoting.system import connection_limit
-from trimq.wire.body import atomic, register
+from trimq.wire.body import atomic, topic_config
 from trimq.wire.command import MAX_HEADER_BYTES
 from trimq.wire.frame import MAX_FRAME_BYTES
 
@@ -69,7 +69,7 @@ EXPECTED: dict[str, Sequence[str]] = {
     "SQL filter": (f"{sql.LENGTH_MAX:,} characters, {sql.DEPTH_MAX} levels, {sql.LOOKS_MAX} looks",),
     "messages that a filter looks at for one answer": (f"{pulls.SCAN_UNITS}",),
     "body that a client expands": (size(compression.MAX_EXPANDED_BYTES),),
-    "topics that a broker registers with a name server": (size(register.MAX_EXPANDED_BYTES),),
+    "topics that a broker registers with a name server": (size(topic_config.MAX_EXPANDED_BYTES),),
 }
 
 

@@ -8,13 +8,14 @@ from contextlib import asynccontextmanager, suppress
 
 import trio
 
-from broker.replication.base import GroupFailed, NotLeader, ReplyTo
+from broker.replication.base import GroupFailed, NotLeader
 from broker.replication.master_slave.rules import HaConfig
 from broker.replication.replicator import GroupConfig, Peer, RaftReplicator
 from broker.store.fs_memory import MemoryFileSystem
 from raft.node import NodeConfig, RaftNode
 from tests.raft.memory_net import MemoryNetwork
 from tests.replication.small import SEGMENT_BYTES, SmallSource, SmallStore, memory_fs, open_small_store
+from trimq.remoting.server import ReplyTo
 
 PORT = 40911
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trio.testing import MockClock
 
-from broker.replication.base import NO_LEADER, EntryFate, LeaderHint, Outcome, ReplyTo
+from broker.replication.base import NO_LEADER, EntryFate, LeaderHint, Outcome
 from broker.replication.forwarding import (
     IN_FLIGHT_MAX_BYTES,
     PARK_S,
@@ -21,6 +21,7 @@ from broker.replication.forwarding import (
 from raft.codec import CodecError
 from raft.node import NodeConfig
 from tests.replication.raft_cluster import Replica, cluster
+from trimq.remoting.server import ReplyTo
 
 pytestmark = pytest.mark.trio
 

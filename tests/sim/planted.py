@@ -20,7 +20,7 @@ import trio
 
 import broker.log.sends
 import broker.store.recovery
-import trimq.client.in_flight
+import trimq.client.producer
 import trimq.client.queue_reader
 from broker.features.offsets import FirstOffset
 from broker.features.pop.choosing import PopChoosing
@@ -320,7 +320,7 @@ class _CalledFailed(NotStored):
 
 
 def _unknown_is_called_failed() -> AbstractContextManager[None]:
-    return replaced(trimq.client.in_flight, "SendUnknown", lambda _: _CalledFailed)
+    return replaced(trimq.client.producer, "SendUnknown", lambda _: _CalledFailed)
 
 
 def _reader_drops_the_last() -> AbstractContextManager[None]:

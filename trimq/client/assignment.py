@@ -12,10 +12,24 @@ Taking up a queue fixes where it begins (mechanism "first offset"): what the gro
 that appeared after we subscribed (nothing sent since may be missed, whatever `start` says), else `start`. It is
 committed at once, of an empty queue too, so that whoever has the queue later, or after a restart, does not decide anew.
 Letting go commits first, then gives the lock back, so that the next owner begins where we stopped.
+
+How far a consumer is, kept for its next start: at the brokers, or in a file.
+
+What changed is written every five seconds, and everything on the way out.
+
+`OffsetStore` commits the offsets of a consumer group. An update is answered once it is durable in its replica group, so
+the store knows what is committed and sends nothing twice. A lost update is sent again with the next round; what can be
+lost by a crash is at most one round, which means redelivery and never a loss of messages.
+
+`LocalOffsets` are those of a broadcast consumer: each member reads everything, so no broker can keep them. The file is
+JSON, replaced as a whole. A crash repeats at most what came since. A file that cannot be read is an error at the start,
+never silently a fresh beginning.
 """
 
 from __future__ import annotations
 
+import json
+import os
 from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -23,32 +37,34 @@ from pathlib import Path
 
 import anyio
 import anyio.abc
+import anyio.to_thread
 
 from trimq.client.connection import Instance
 from trimq.client.model import Filter, Queue, Rebalance, Start, Tag
-from trimq.client.offsets import LocalOffsets, OffsetStore
 from trimq.client.options import PushOptions
 from trimq.client.queue_reader import Reader, Sink
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import Route
 from trimq.client.timing import side_by_side
-from trimq.errors import TrimqError
+from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
 from trimq.message.allocation import Averagely, Strategy
 from trimq.message.names import retry_topic
 
 __all__ = [
+    "COMMIT_EVERY_S",
     "LOCK_RENEW_S",
     "LOCK_TRUST_S",
     "REBALANCE_S",
     "Assignment",
     "Change",
+    "LocalOffsets",
+    "OffsetStore",
     "QueueLocks",
     "Shares",
     "allocate",
     "allocate_averagely",
 ]
-
 
 log = library_log(__name__)
 
@@ -227,7 +243,7 @@ SETTLE_S = 10.0
 """Letting go of an ordered queue waits so long for the handler that has one of its messages."""
 
 PARALLEL = 64
-"""Queues that are taken up at the same time."""
+"""Queues that are taken up, or whose offsets are stored, at the same time."""
 
 FLUSH_S = 3.0
 """How long the last commit may take."""
@@ -568,3 +584,130 @@ class Assignment:
                 await self._let_go(tuple(sorted(lost)))
                 self._tell(frozenset(), lost)
                 self.rebalance_soon()
+
+
+class LocalOffsets:
+    """The offsets of one consumer group in one file."""
+
+    def __init__(self, path: Path, consumer_group: str, current: Callable[[], Mapping[Queue, int]]) -> None:
+        self._path = path
+        self._group = consumer_group
+        self._current = current
+        self._known: dict[Queue, int] = {}
+        self._written: dict[Queue, int] = {}
+
+    async def load(self) -> None:
+        """Take over what an earlier run wrote. Raises `BadRequest` for a file that is something else."""
+        try:
+            text = await anyio.to_thread.run_sync(self._path.read_text)
+        except FileNotFoundError:
+            return
+        except (OSError, UnicodeDecodeError) as error:
+            raise self._unusable(error) from error
+        try:
+            data = json.loads(text)
+            if data["group"] != self._group:
+                raise ValueError(f"it belongs to consumer group {data['group']!r}")
+            self._known = {Queue(topic, group, int(number)): int(at) for topic, group, number, at in data["offsets"]}
+        except (ValueError, KeyError, TypeError) as error:
+            raise self._unusable(error) from error
+        self._written = dict(self._known)
+
+    def _unusable(self, error: Exception) -> BadRequest:
+        return BadRequest(
+            f"{self._path} does not hold the offsets of {self._group!r}: {error}",
+            advice="name another file, or remove this one to begin anew",
+        )
+
+    def get(self, queue: Queue) -> int | None:
+        """Where to go on; None for a queue that was never read."""
+        return self._known.get(queue)
+
+    async def run(self) -> None:
+        """Write every five seconds until cancelled."""
+        while True:
+            await anyio.sleep(COMMIT_EVERY_S)
+            await self.flush()
+
+    async def flush(self, queues: Mapping[Queue, int] | None = None) -> None:
+        """Write what changed; a failure is logged and tried again next time."""
+        self._known.update(self._current() if queues is None else queues)
+        if self._known == self._written:
+            return
+        offsets = dict(self._known)
+        rows = [[queue.topic, queue.group, queue.id, at] for queue, at in sorted(offsets.items())]
+        text = json.dumps({"group": self._group, "offsets": rows})
+        try:
+            await anyio.to_thread.run_sync(self._write, text)
+        except OSError as error:
+            log.warning("offsets not written", extra={"path": str(self._path), "error": error})
+        else:
+            self._written = offsets
+
+    def _write(self, text: str) -> None:
+        fresh = self._path.with_name(self._path.name + ".new")
+        with fresh.open("w") as file:
+            file.write(text)
+            file.flush()
+            os.fsync(file.fileno())
+        fresh.replace(self._path)
+
+
+COMMIT_EVERY_S = 5.0
+"""RocketMQ's persistConsumerOffsetInterval."""
+
+
+class OffsetStore:
+    """Commits for one consumer group. `current` says how far each assigned queue is consumed."""
+
+    def __init__(self, api: BrokerApi, consumer_group: str, current: Callable[[], Mapping[Queue, int]]) -> None:
+        self._api = api
+        self._group = consumer_group
+        self._current = current
+        self._committed: dict[Queue, int] = {}
+        self._turns: dict[Queue, int] = {}
+        """How often somebody else said what is committed: the answer to an older update says nothing then."""
+
+    def assume(self, queue: Queue, offset: int) -> None:
+        """This offset is what the broker has."""
+        self._committed[queue] = offset
+        self._turns[queue] = self._turns.get(queue, 0) + 1
+
+    def forget(self, queue: Queue) -> None:
+        """The queue went to someone else."""
+        self._committed.pop(queue, None)
+        self._turns[queue] = self._turns.get(queue, 0) + 1
+
+    async def run(self) -> None:
+        """Commit every five seconds until cancelled."""
+        while True:
+            await anyio.sleep(COMMIT_EVERY_S)
+            await self.flush()
+
+    async def flush(self, queues: Mapping[Queue, int] | None = None) -> None:
+        """Commit what differs from the broker's state; failures are logged and tried again next time."""
+        offsets = self._current() if queues is None else queues
+        dirty = [(queue, offset) for queue, offset in offsets.items() if self._committed.get(queue) != offset]
+        if not dirty:
+            return
+        limiter = anyio.CapacityLimiter(PARALLEL)
+        failures: list[TrimqError] = []
+
+        async def commit(queue: Queue, offset: int) -> None:
+            async with limiter:
+                turn = self._turns.get(queue)
+                try:
+                    await self._api.commit(self._group, queue, offset)
+                except TrimqError as error:
+                    failures.append(error)
+                else:
+                    if self._turns.get(queue) == turn:  # else it was reset meanwhile, and the brokers ignored us
+                        self._committed[queue] = offset
+
+        async with anyio.create_task_group() as tasks:
+            for queue, offset in dirty:
+                tasks.start_soon(commit, queue, offset)
+        if failures:
+            log.warning(
+                "offsets not committed", extra={"group": self._group, "queues": len(failures), "error": failures[0]}
+            )

@@ -38,9 +38,8 @@ from trimq.cli.admin.session import in_parallel, replicas
 from trimq.cli.doctor import examine_with
 from trimq.client.client import connect
 from trimq.console.accounts import Accounts
-from trimq.console.actions import Action, Actions
+from trimq.console.actions import Action, Actions, Drills
 from trimq.console.desk import Desk
-from trimq.console.drill import Drills
 from trimq.console.feeds import Feed, Feeds, News, outcome
 from trimq.console.pages import Pages
 from trimq.console.sampler import Sampler

@@ -42,7 +42,16 @@ if TYPE_CHECKING:
     from trimq.grpc.connection import GrpcConnection
     from trimq.grpc.connection import Service as GrpcService
 
-__all__ = ["Connection", "Limits", "RemotingServer", "ServerStatistics", "Service", "serve_remoting"]
+__all__ = [
+    "Connection",
+    "Limits",
+    "RemotingServer",
+    "Replies",
+    "ReplyTo",
+    "ServerStatistics",
+    "Service",
+    "serve_remoting",
+]
 
 log = logging.getLogger(__name__)
 
@@ -80,6 +89,57 @@ class Service(Protocol):
     def on_closed(self, conn: Connection) -> None:
         """The connection is over. Called exactly once for every connection; `conn.send` does nothing any more."""
         ...
+
+
+class ReplyTo(Protocol):
+    """Where answers go: a client's connection, or the way back over a peer link for a forwarded request."""
+
+    peer: str
+    """`ip:port` of the client (for a forwarded request: of the original client)."""
+    local: str
+    """`ip:port` the client used to reach us."""
+
+    @property
+    def closed(self) -> bool:
+        """The connection is over: what is sent from now on does not arrive."""
+        ...
+
+    @property
+    def lost(self) -> bool:
+        """It is over, and what was sent last may not have arrived."""
+        ...
+
+    def send(self, frame: bytes) -> None:
+        """Queue one or several whole frames; never blocks; ignored when the connection is gone."""
+        ...
+
+
+class Replies:
+    """The answers of one pass of a loop, grouped so that every connection gets one `send`.
+
+    They leave in the order in which their connections were first named.
+    """
+
+    __slots__ = ("_frames",)
+
+    def __init__(self) -> None:
+        self._frames: dict[ReplyTo, list[bytes]] = {}
+
+    def add(self, reply: ReplyTo, frame: bytes) -> None:
+        """Queue `frame` for `reply`; frames of one connection keep their order."""
+        frames = self._frames.get(reply)
+        if frames is None:
+            self._frames[reply] = [frame]
+        else:
+            frames.append(frame)
+
+    def flush(self) -> None:
+        """Send everything, one call per connection."""
+        if not self._frames:
+            return
+        frames, self._frames = self._frames, {}
+        for reply, parts in frames.items():
+            reply.send(parts[0] if len(parts) == 1 else b"".join(parts))
 
 
 class Connection:

@@ -39,12 +39,12 @@ from broker.log.leader_view import LeaderView
 from broker.metadata.groups import PRIORITY_FACTOR, settings_of
 from broker.metadata.ops import LogicalTopicPut, key_of, queue_of, tid_of
 from broker.metadata.topics import TopicInfo
-from broker.replication.base import ReplyTo
 from broker.server.request import Refused
 from broker.store.message_store import Found, NeedDisk
 from trimq.message.names import BadName, check_group
 from trimq.message.pop import ANY_QUEUE, NORMAL, RETRY, pop_retry_topic
 from trimq.message.record import iter_records
+from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pop import INIT_MIN
 

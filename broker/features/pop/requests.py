@@ -88,7 +88,7 @@ from trimq.wire.headers.pop import (
 )
 
 if TYPE_CHECKING:
-    from broker.replication.base import ReplyTo
+    from trimq.remoting.server import ReplyTo
 
 __all__ = ["TYPES", "AckProcessor", "PopAnswers", "PopProcessor", "PopQuestions"]
 
