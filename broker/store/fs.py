@@ -34,6 +34,7 @@ import outcome
 import trio
 
 __all__ = [
+    "Allocating",
     "File",
     "FileSystem",
     "Moving",
@@ -101,6 +102,15 @@ class PromptFile(Protocol):
 
     def begin_write(self, at: int, parts: Sequence[bytes], done: Done, *, sync: bool = True) -> None:
         """Like `write`; `done` is called once, always in a later pass, and must not raise."""
+        ...
+
+
+@runtime_checkable
+class Allocating(Protocol):
+    """An open file that can grow by zeros without writing them."""
+
+    async def allocate(self, at: int, size: int) -> bool:
+        """Reserve room from the file's end, `at`, on; durable after the next sync. False: write the zeros instead."""
         ...
 
 
@@ -411,6 +421,19 @@ class _RealFile:
     async def truncate(self, size: int) -> None:
         self._writable()
         await self._in_thread(lambda: os.ftruncate(self._fd, size))
+
+    async def allocate(self, at: int, size: int) -> bool:
+        """See `Allocating`."""
+        self._writable()
+
+        def allocate() -> bool:
+            with suppress(OSError):  # not on this file system, or not so much: writing finds out
+                if os.fstat(self._fd).st_size == at:
+                    os.posix_fallocate(self._fd, at, size)
+                    return True
+            return False
+
+        return await self._in_thread(allocate)
 
     async def aclose(self) -> None:
         if self._closed:

@@ -20,7 +20,7 @@ from typing import Final
 import trio
 
 from broker.store.errors import NoSpace
-from broker.store.fs import File, FileSystem, PromptFile, open_to_read, write_whole
+from broker.store.fs import Allocating, File, FileSystem, PromptFile, open_to_read, write_whole
 from broker.store.segment import HEADER_BLOCK_BYTES, LOG_DIR, SIDE_DIR, Segment, segment_path, side_path
 
 __all__ = ["STRIP_BYTES", "LogFiles", "grow_file"]
@@ -28,6 +28,12 @@ __all__ = ["STRIP_BYTES", "LogFiles", "grow_file"]
 STRIP_BYTES: Final = 16 * 1024 * 1024
 PIECE_BYTES: Final = 1024 * 1024
 """Zeros per sync: what a hot fdatasync of the same file may have to wait for at most."""
+
+LARGE_ENTRY_BYTES: Final = 32 * 1024
+"""While entries are so large, strips are only allocated. Written zeros spare each later sync a commit of the file
+system's journal, which pays for small entries; they also double what the disk has to write."""
+LOOKED_AT: Final = 32
+"""The newest entries, whose mean size counts."""
 
 HANDLES_MAX: Final = 64
 """Open read handles of older segments."""
@@ -226,10 +232,20 @@ class LogFiles:
 
         file = await self.fs.open(segment.path)
         try:
-            await grow_file(file, segment.grown, end, progress)
+            await self._fill(file, segment.grown, end, progress)
         finally:
             with trio.CancelScope(shield=True):
                 await file.aclose()
+
+    async def _fill(self, file: File, start: int, end: int, progress: Callable[[int], None] = lambda _: None) -> None:
+        active = self.segments[-1]
+        newest = active.offsets[-LOOKED_AT:]
+        large = bool(newest) and active.end - newest[0] >= LARGE_ENTRY_BYTES * len(newest)
+        if large and isinstance(file, Allocating) and await file.allocate(HEADER_BLOCK_BYTES + start, end - start):
+            await file.sync()
+            progress(end)
+        else:
+            await grow_file(file, start, end, progress)
 
     async def _prepare(self, base: int) -> None:
         path = segment_path(base)
@@ -240,7 +256,7 @@ class LogFiles:
             await file.truncate(0)
             await file.write(0, [bytes(HEADER_BLOCK_BYTES)], sync=False)
             first = min(self.strip_bytes, self.segment_bytes)
-            await grow_file(file, 0, first)
+            await self._fill(file, 0, first)
         finally:
             with trio.CancelScope(shield=True):
                 await file.aclose()

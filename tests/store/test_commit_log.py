@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -478,3 +480,33 @@ async def test_a_begun_append_that_fails_leaves_the_log_impaired(tmp_path: Path)
         assert (log.last, log.durable, log.fault is not None) == (before, before, True)
         with pytest.raises(LogUnusable):
             await log.append(chain(log.last, 1, segment_bytes=log.segment_bytes))
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("works", [True, False])
+async def test_room_for_large_entries_is_allocated_where_the_file_system_can(
+    works: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked, real, segment = [], os.posix_fallocate, 4 << 20
+
+    def allocate(fd: int, at: int, size: int) -> None:
+        asked.append(size)
+        real(fd, at, size if works else size // 2)
+        if not works:
+            raise OSError(errno.ENOSPC, "only half of it")
+
+    monkeypatch.setattr(os, "posix_fallocate", allocate)
+    small = chain(START, 500, size=3_000, segment_bytes=segment)
+    large = chain(small[-1].id, 60, size=100_000, segment_bytes=segment)
+    async with open_commit_log(RealFileSystem(tmp_path), strip_bytes=1 << 20) as log:
+        await log.form(LINEAGE, segment)
+        for at in range(0, len(small), 50):
+            await log.append(small[at : at + 50])
+        await log.quiet()
+        assert not asked
+        for entry in large:
+            await log.append([entry])
+        assert asked
+    async with open_commit_log(RealFileSystem(tmp_path)) as log:
+        assert log.fault is None
+        assert await whole(log) == [*small, *large]
