@@ -42,7 +42,12 @@ cdef extern from "<pthread.h>" nogil:
     int pthread_cond_signal(pthread_cond_t* cond)
     int pthread_cond_wait(pthread_cond_t* cond, pthread_mutex_t* mutex)
 
+cdef extern from "<fcntl.h>" nogil:
+    unsigned int SYNC_FILE_RANGE_WRITE
+    int sync_file_range(int fd, off_t at, off_t size, unsigned int flags)
+
 cdef enum:
+    BEHIND = 1 << 20        # what is written without a sync sets out for the disk in such pieces
     IOV_MAX = 1024          # Linux's UIO_MAXIOV
 
 
@@ -107,6 +112,7 @@ cdef void* _run(void* argument) noexcept nogil:
     cdef Job* job
     cdef int error, fault = 0
     cdef uint64_t one = 1
+    cdef off_t behind, set_out = 0
     while True:
         pthread_mutex_lock(&desk.lock)
         while desk.first == NULL and not desk.closing:
@@ -125,7 +131,11 @@ cdef void* _run(void* argument) noexcept nogil:
         if job.sync:
             fault = error
         job.error = error
+        behind = 0 if job.sync else job.at & -<off_t>BEHIND
         write(desk.event, &one, sizeof(one))
+        if behind > set_out:    # only a hint, so that the next sync is short: it leaves all errors to that sync
+            sync_file_range(desk.fd, set_out, behind - set_out, SYNC_FILE_RANGE_WRITE)
+            set_out = behind
 
 
 @cython.final
