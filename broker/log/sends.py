@@ -550,7 +550,7 @@ class Sends:
             batch.add_run(ProducerRun(pid, epoch, first, size, floor, ordinal + number))
             view.add_run(pid, epoch, Run(first, size, *places[number], more), floor)
             number += size
-        if keys:
+        if keys.count(None) < len(keys):
             view.add_ids({key: place[2] for key, place in zip(keys, places, strict=True) if key is not None})
         return places
 

@@ -13,6 +13,13 @@ from typing import Final
 
 from trimq.errors import FrameTooLarge, ProtocolError
 
+try:
+    from trimq.message._fast import cut_frames
+except ImportError:  # installed without a compiler
+    _cut = None
+else:
+    _cut = cut_frames
+
 __all__ = ["MAX_FRAME_BYTES", "FrameDecoder"]
 
 MAX_FRAME_BYTES: Final = 16 * 1024 * 1024
@@ -55,11 +62,10 @@ class FrameDecoder:
                 return []
             data = bytes(buffer)
             buffer.clear()
-        frames: list[bytes] = []
         total = len(data)
         unpack = _WORD.unpack_from
         max_length = self._max_length
-        at = 0
+        frames, at = ([], 0) if _cut is None else _cut(bytes(data), _MIN_LENGTH, max_length)
         while total - at >= 4:
             length: int = unpack(data, at)[0]
             if not _MIN_LENGTH <= length <= max_length:
