@@ -10,6 +10,7 @@ import trio
 
 from trimq import Message, Received, Start
 from trimq.sim import Simulation, run_simulation
+from trimq.sim.net import _Pipe
 
 
 async def power_cut(sim: Simulation) -> None:
@@ -152,5 +153,21 @@ def test_sends_that_wait_for_their_first_route_keep_the_order_of_their_calls() -
             for number in range(40):
                 nursery.start_soon(send, number % 4 == 0)
         assert offsets == sorted(set(offsets))
+
+    run_simulation(scenario, seed=1)
+
+
+def test_bytes_on_their_way_do_not_overtake_those_that_a_cut_has_held() -> None:
+    async def scenario(sim: Simulation) -> None:
+        pipe = _Pipe("a", "b")
+        sim.net.pipes.append(pipe)
+        sim.net.cut("a", "b")
+        sim.net.transmit(pipe, b"held, ")
+        await trio.sleep(0.1)
+        sim.net.transmit(pipe, b"on their way, ")
+        sim.net.heal()
+        sim.net.transmit(pipe, b"later")
+        await trio.sleep(1)
+        assert pipe.arrived == b"held, on their way, later"
 
     run_simulation(scenario, seed=1)

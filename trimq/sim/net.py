@@ -335,15 +335,17 @@ class SimNetwork:
                 self._schedule(pipe, _Kind.RESET, b"")
         self.pipes = [p for p in self.pipes if not (p.reset and p.other.reset)]
 
+    def _retransmit(self, pipe: _Pipe) -> None:
+        """Until now, whatever arrived has queued up behind what was held."""
+        if self.reaches(pipe.source, pipe.target):
+            held, pipe.held = pipe.held, []
+            for kind, data in held:
+                self._deliver(pipe, kind, data)
+
     def _came_back(self) -> None:
         """Give what was held another chance, a retransmission later."""
         for pipe in self.pipes:
             if pipe.held and self.reaches(pipe.source, pipe.target):
-                held, pipe.held = pipe.held, []
-                at = self.clock.now + self.rng.uniform(0.01, 0.4)
-                for kind, data in held:
-                    at = max(at, pipe.arrives_at)
-                    self._push(at, pipe, kind, data)
-                pipe.arrives_at = at
+                self.clock.at(self.clock.now + self.rng.uniform(0.01, 0.4), partial(self._retransmit, pipe))
         self.changed.set()
         self.changed = trio.Event()
