@@ -466,3 +466,11 @@ async def test_what_logical_queues_cannot_do_is_refused(site: Site) -> None:
     with pytest.raises(BrokerError, match="1 to 1024"):
         await site.as_mqadmin(A, MappingItem(bname=A), total=1025)
     assert await site.send([0]) == [0]
+
+
+@simulated
+async def test_a_group_without_a_queue_does_not_create_the_topic_as_a_plain_one(site: Site) -> None:
+    """A producer that found no route goes by that of the template."""
+    header = SendHeader(producer_group="p", topic="T", queue_id=0, sys_flag=0, flag=0, born_timestamp=1, broker_name=C)
+    await site.ask(C, RequestCode.SEND_MESSAGE, header.to_ext(), b"7")
+    assert await site.read() == [(0, 7)]

@@ -87,7 +87,7 @@ class Moves(Ordered):
         rng = self.rng("bursts")
         async with self.mq.producer("sim-bursts", auto_batch=rng.random() < 0.5) as producer:
             queues = await self.firmly(producer.queues, BURSTS)
-            await self._send(producer, queues[0], 60.0)  # first sends wait for the route, in any order
+            await self._send(producer, queues[0], 60.0)
             while await self.pause(rng):
                 async with trio.open_nursery() as burst:
                     for _ in range(rng.choice((1, 4, 12))):

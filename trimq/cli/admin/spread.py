@@ -17,6 +17,7 @@ from trimq.cli.admin.session import Session, cluster_option, leader_of, open_ses
 from trimq.cli.admin.topic import queue_offsets
 from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute
+from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.route import MappingDetail, MappingItem
@@ -26,6 +27,8 @@ from trimq.wire.headers.admin import CreateTopicHeader
 from trimq.wire.headers.group import RemoveGroupHeader
 
 __all__ = ["Drain", "Placement", "drain", "even_shares", "not_drained", "remove", "remove_group", "topic"]
+
+log = library_log(__name__)
 
 _READ, _WRITE = 4, 2
 AGAIN_S = 0.25
@@ -126,10 +129,25 @@ class Placement:
         homes |= dict.fromkeys(new, first)
         for group in sorted({*self.configs, *wanted.values()} - {first}):
             await self._tell(group, len(wanted), range(0))
+        await self._reserve_name(self.leaders.keys() - {*self.configs, *wanted.values()}, first, len(wanted))
         for old, to in sorted({(homes[queue], to) for queue, to in wanted.items() if homes[queue] != to}):
             queues = [queue for queue in wanted if (homes[queue], wanted[queue]) == (old, to)]
             body = MoveQueues(topic=self.topic, queues=queues, to=to).to_json()
             await self.session.ask(self.leaders[old], RequestCode.MOVE_QUEUES, {"topic": self.topic}, body)
+
+    async def _reserve_name(self, others: set[str], home: str, total: int) -> None:
+        """Tell the rest of the cluster too. While a topic's own groups are away, a send would create it there as a
+        plain one, whose messages no consumer finds."""
+        known = (await self.session.cluster()).brokerAddrTable if others else {}
+        for group in sorted(others & known.keys()):
+            if home not in known or known[group].cluster == known[home].cluster:
+                try:
+                    await self._tell(group, total, range(0))
+                except (BrokerError, Disconnected) as error:
+                    log.warning(
+                        "a group may create this topic as a plain one: set autoCreateTopicEnable=false there",
+                        extra={"group": group, "topic": self.topic, "error": str(error)},
+                    )
 
     async def _tell(self, group: str, total: int, new: range) -> None:
         used = self.configs[group].writeQueueNums if group in self.configs else 0
