@@ -23,7 +23,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Never
 
 import cbor2
-from msgspec.structs import astuple
 
 from raft.core.log import check_chain
 from raft.core.messages import AppendReply, AppendRequest, Beat, BeatReply, CampaignNow, Message, VoteReply, VoteRequest
@@ -222,7 +221,7 @@ def encode_message(message: Message) -> list[Any]:
     """The fields of a message; the entries of an append request are not among them (they are the body)."""
     match message:
         case AppendRequest() as m:
-            return [APPEND_REQUEST, m.term, *astuple(m.prev), *astuple(m.last), m.commit, m.echo]
+            return [APPEND_REQUEST, m.term, *entry_id_fields(m.prev), *entry_id_fields(m.last), m.commit, m.echo]
         case AppendReply() as m:
             return [
                 APPEND_REPLY, m.term, m.match, m.rejected, m.hint_index, m.hint_term, m.first_index,

@@ -28,12 +28,11 @@ from broker.replication.config import (
     UNCOMMITTED_MAX_BYTES,
     UNDISPATCHED_MAX_BYTES,
 )
-from broker.replication.leadership import Leading, Moved, Standing, Step
+from broker.replication.leadership import Leading, Moved, Standing, Step, end_of
 from broker.replication.master_slave.master import Master, put_status
 from broker.replication.master_slave.rules import GroupRules, HaConfig
 from broker.replication.master_slave.suspect_log import Trust
 from broker.replication.storage import ReplicatedStore
-from broker.store.entry import EntryId as StoredId
 from raft.core import RaftCore
 from raft.core.types import EntryLike
 from raft.core.types import Role as CoreRole
@@ -177,9 +176,8 @@ class Proposals:
             core.propose(self._take(core), now_ms)
 
     def _take(self, core: RaftCore) -> Sequence[EntryLike]:
-        last = core.log.last
         entries = self._batches.take(
-            StoredId(last.index, last.term, last.crc, last.end),
+            end_of(core),
             min(core.commit, self._store.log.durable.index),  # taken for proof that the entry was on a disk
             trio.current_time(),
             short=not core.plain and self._rules.short(core),

@@ -2,7 +2,7 @@
 
 One background task (`keep`) does, one piece at a time:
 
-1. grow the file that is written to, in zero-filled and synced strips ahead of the writer;
+1. grow the file that is written to, in synced strips of zeros (written, or only allocated) ahead of the writer;
 2. prepare the next segment's file once the present one is grown to its end, so that a roll-over costs nothing;
 3. bring sealed segments to their full size and write their side files.
 

@@ -3,7 +3,7 @@
 The core moves entries, terms and votes, and asks the rules whenever more than one answer is possible. `Rules` gives
 Raft's answers: a majority for everything. A host that replicates under another regime passes its own
 (`broker.replication.master_slave.rules`), and a group may change its regime while it runs, since the core asks the
-rules anew each time.
+rules anew each time, or, while they are `plain`, after each change of members.
 
 Whatever the rules say, the core's own promises hold: one vote per term, terms never fall, logs match by (index, term),
 an entry is never replaced but by a newer term's.
