@@ -50,6 +50,24 @@ def replica() -> Replica:
     return made
 
 
+def test_garbage_of_others_is_not_counted() -> None:
+    class Garbage:
+        def __init__(self) -> None:
+            self.itself = self
+
+        def __del__(self) -> None:
+            pass
+
+    def work() -> object:
+        return [[] for _ in range(2 * gc.get_threshold()[0])]
+
+    gc.collect()
+    alone = calls(work)
+    gc.collect()
+    Garbage()
+    assert calls(work) == alone
+
+
 @pytest.mark.parametrize(("numbered", "bound"), [(True, 80), (False, 80)])
 def test_a_message(replica: Replica, numbered: bool, bound: float) -> None:
     client = Deaf()
@@ -73,12 +91,13 @@ def test_a_message(replica: Replica, numbered: bool, bound: float) -> None:
     assert calls(work) / COUNT < bound
 
 
-@pytest.mark.parametrize(("ext", "bound"), [({}, 0.4), ({"i": "UNIQ_KEY\x01%012d\x02"}, 12.5)], ids=["bare", "id"])
+@pytest.mark.parametrize(("ext", "bound"), [({}, 0.37), ({"i": "UNIQ_KEY\x01%012d\x02"}, 12.5)], ids=["bare", "id"])
 def test_a_send_of_a_run(ext: dict[str, str], bound: float) -> None:
     """From the frame on, with its answer."""
     pytest.importorskip("broker.log.fast_path", reason="no C compiler where trimq was installed")
     server = Server(runs=True)
     frames = [frame({key: value % n for key, value in ext.items()}, body=bytes(100)) for n in range(COUNT)]
+    Server(runs=True).serve(frames)  # fills the caches of the process, whichever test ran before
     assert calls(lambda: server.serve(frames)) / COUNT < bound
     assert server.taken == COUNT
 

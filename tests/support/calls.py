@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -17,11 +18,15 @@ def counted_calls() -> Iterator[Counter[str]]:
     def count(frame: FrameType, event: str, arg: object) -> None:
         found["calls"] += event in ("call", "c_call")
 
+    collecting = gc.isenabled()
+    gc.disable()  # a collection calls what other tests left behind: finalisers, and a callback of Hypothesis
     sys.setprofile(count)
     try:
         yield found
     finally:
         sys.setprofile(None)
+        if collecting:
+            gc.enable()
 
 
 def calls(work: Callable[[], object]) -> int:
