@@ -83,6 +83,7 @@ RARE = (
     "disk full",
     "hard state mended",
     "index mended",
+    "index built at the start",
     "install needed",
     "installed",
     "same message again",

@@ -11,6 +11,7 @@ from datetime import timedelta
 
 import trio
 
+from broker.store.queue_index import INDEX_DIR
 from tests.sim.features.base import DONE_WITHIN_S, Feature
 from trimq import Client, Message, Queue, Received, Retry, Start
 
@@ -111,9 +112,19 @@ class Owed(Feature):
                     nursery.start_soon(node.stop)
                 else:
                     await node.kill(power=how == "power")
+        if "rot" in world.plan.faults:
+            self._rot_indexes()
         for node in world.nodes:
             await node.start()
         await world.until(lambda: all(world.leader(group) is not None for group in world.groups), READY_WITHIN_S)
+
+    def _rot_indexes(self) -> None:
+        """Flip a bit in each index file of one machine. Only after a start are these files read in so short a run."""
+        rng = self.rng("rot")
+        for disk in self.world.nodes[self.world.plan.rotten].disks.values():
+            for path in disk.paths():
+                if path.startswith(INDEX_DIR + "/") and (size := len(disk.content(path))):
+                    disk.flip(path, rng.randrange(size), 1 << rng.randrange(8))
 
     async def _collect(self, mq: Client, group: str, missing: set[str]) -> None:
         """Consume with default settings, until nothing is missing or the time is over."""

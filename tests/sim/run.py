@@ -286,6 +286,7 @@ REACHED_BY_LOG: Mapping[str, str] = {
     "the log cannot be written any more": "disk failed",
     "damaged entries replaced from peers": "damage mended",
     "a copy of the hard state was damaged; mended from the other one": "hard state mended",
+    "index not whole; it is built again": "index built at the start",
     "index file is built again": "index mended",
     "snapshot damaged; an older one is used": "older snapshot used",
     "log damaged; asking peers": "damaged",

@@ -19,12 +19,17 @@ GROUP = "sim-repliers"
 ASKERS = 2
 FRESH = 3
 ANSWERED_WITHIN_S = 10.0
+IMPATIENT_S = 0.1
+"""Some give up before their answer comes, which then must reach nobody else."""
 
 
 class Requests(Feature):
     name: ClassVar[str] = "requests"
-    states: ClassVar[tuple[str, ...]] = ("request answered", "request answered after healing")
-    rare: ClassVar[tuple[str, ...]] = ("request without a reply",)
+    states: ClassVar[tuple[str, ...]] = (
+        "request answered",
+        "request answered after healing",
+        "request without a reply",
+    )
 
     def __init__(self, world: World, stack: AsyncExitStack) -> None:
         super().__init__(world, stack)
@@ -56,13 +61,14 @@ class Requests(Feature):
         while await self.pause(rng):
             async with trio.open_nursery() as nursery:
                 for _ in range(rng.randrange(1, 4)):
-                    nursery.start_soon(self._ask, self.mq, "request answered")
+                    within_s = IMPATIENT_S if rng.random() < 0.1 else ANSWERED_WITHIN_S
+                    nursery.start_soon(self._ask, self.mq, "request answered", within_s)
 
-    async def _ask(self, client: Client, state: str) -> bool:
+    async def _ask(self, client: Client, state: str, within_s: float = ANSWERED_WITHIN_S) -> bool:
         self.asked += 1
         question = b"%d" % self.asked
         try:
-            with trio.fail_after(ANSWERED_WITHIN_S):
+            with trio.fail_after(within_s):
                 reply = await client.request(self.topic, question)
         except (NoReply, trio.TooSlowError):
             self.reached("request without a reply")
