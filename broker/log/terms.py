@@ -99,8 +99,6 @@ class Terms:
         """Called by `flush`: who puts things into the log only now and then puts them now."""
         self.on_end: list[Callable[[], None]] = []
         """Called when a term is over."""
-        self.present: Term | None = None
-        """The term in which requests are admitted; None: this replica does not lead, or not yet."""
         self._queues = queues
         self._scanned: LeaderView | None = None
         self._progressed: trio.Event | None = None
@@ -111,11 +109,16 @@ class Terms:
         state.on_applied.append(self._on_applied)
 
     @property
+    def present(self) -> Term | None:
+        """The term in which requests are admitted; None: this replica does not lead, or not yet."""
+        return self.in_flight.term
+
+    @property
     def leading(self) -> Term:
         """The present term. Raises `NotLeader`."""
-        if self.present is None:
+        if (term := self.in_flight.term) is None:
             raise NotLeader(self.owner.leader)
-        return self.present
+        return term
 
     # --- EntrySource: called by the replicator
 
@@ -141,7 +144,7 @@ class Terms:
         view.catch_up()
         view.forget(self.state.applied_index)
         self._tails.close()
-        self.present = self.in_flight.term = Term(
+        self.in_flight.term = Term(
             term,
             view,
             last,
@@ -155,8 +158,7 @@ class Terms:
 
     def end_term(self) -> None:
         self._scanned = None
-        ended = self.present
-        self.present = self.in_flight.term = None
+        ended, self.in_flight.term = self.present, None
         if ended is None:
             return
         replies, leader = Replies(), self.owner.leader
@@ -196,7 +198,7 @@ class Terms:
         state, leader, now = self.state, self.owner.leader, self.clock.wall_ms()
         led = bool(leader.leader_id) and leader.term == state.applied_term
         self._tails.applied(index, end, state.applied_term, state.commit_hint, now, led=led)
-        view = self._scanned if self.present is None else self.present.view
+        view = self._scanned if (term := self.present) is None else term.view
         if view is not None:
             view.forget(index)
         self.in_flight.applied(index)
