@@ -162,7 +162,7 @@ class Extensions:
             return routes
         sends = Code.SEND_MESSAGE, Code.SEND_MESSAGE_V2, Code.SEND_BATCH_MESSAGE, Code.SEND_ATOMIC
         replies = Code.SEND_REPLY_MESSAGE, Code.SEND_REPLY_MESSAGE_V2
-        return {**routes, **{code: self._checked(routes[code]) for code in (*sends, *replies)}}
+        return {**routes, **{code: self._checked(routes[code]) for code in (*sends, *replies, Code.PUT_SCHEDULE)}}
 
     def _checked(self, route: Route) -> Route:
         def send(request: Typed[Any], reply: ReplyTo) -> bytes | None:  # Any: the header of a plain or an atomic send
@@ -171,13 +171,12 @@ class Extensions:
                 self._before_store(_messages_of(request))
             return route.hot(request, reply)
 
-        async def send_reply(request: Request) -> bytes | None:
+        async def send_slowly(request: Request) -> bytes | None:
             assert route.slow is not None
-            header = SendHeader.from_ext(request.ext)
-            self._before_store([Message(header.topic, request.command.body, header.properties, header.sys_flag)])
+            self._before_store([_message_of(request)])
             return await route.slow(request)
 
-        return replace(route, slow=send_reply) if route.hot is None else replace(route, hot=send, take=None)
+        return replace(route, slow=send_slowly) if route.hot is None else replace(route, hot=send, take=None)
 
     def _is_repeat(self, sequence: tuple[int, int, int, int] | None) -> bool:
         """A repeat gets its first answer. After a refusal its producer would send it in parts, under new numbers."""
@@ -190,6 +189,15 @@ class Extensions:
     def _before_store(self, messages: Sequence[Message]) -> None:
         for number, message in enumerate(messages, 1):
             self._ask("before_store", f"message {number} of the batch" if len(messages) > 1 else "the message", message)
+
+
+def _message_of(request: Request) -> Message:
+    """A reply, or what a schedule is to repeat."""
+    ext, body = request.ext, request.command.body
+    if request.command.code == Code.PUT_SCHEDULE:
+        return Message(ext.get("topic", ""), body, ext.get("properties", ""))
+    header = SendHeader.from_ext(ext)
+    return Message(header.topic, body, header.properties, header.sys_flag)
 
 
 def _messages_of(request: Typed[Any]) -> list[Message]:

@@ -88,6 +88,7 @@ async def test_every_way_in_is_refused_and_other_sends_go_on(outcome: object, au
             await user.send("T", encode_batch([BatchElement(body, b"", 0) for body in (b"0", b"1")]), batch=True),
             await user.ask(Code.SEND_MESSAGE, ext, b"1"),
             await user.ask(Code.SEND_REPLY_MESSAGE, ext, b"1"),
+            await user.ask(Code.PUT_SCHEDULE, {"topic": "T", "name": "tick", "cron": "* * * * * *"}, b"1"),
             await test_atomic.send(user, test_atomic.messages(("T", 0), ("U", 0)), 0),
         ):
             assert answer.code == ResponseCode.MESSAGE_ILLEGAL
@@ -96,7 +97,7 @@ async def test_every_way_in_is_refused_and_other_sends_go_on(outcome: object, au
         await trio.sleep(2)
         assert (await user.send("T", b"after")).ext["queueOffset"] == "1"
         counters = replica.parts.counters
-        assert (counters.extension_refusals, counters.extension_failures) == ((8, 0) if outcome is NO else (0, 8))
+        assert (counters.extension_refusals, counters.extension_failures) == ((9, 0) if outcome is NO else (0, 9))
 
 
 @pytest.mark.trio
