@@ -58,7 +58,7 @@ SLOT_MS: Final = 300_000
 TIMER_QUEUES: Final = 1 + SLOTS
 ROLL_MS: Final = 36 * 3_600_000
 
-TIMER_KEYS = ("TIMER_DELAY_SEC", "TIMER_DELAY_MS", "TIMER_DELIVER_MS", "__STARTDELIVERTIME")
+TIMER_KEYS = tuple(name.decode() for name in properties.DELAYS if name != b"DELAY")
 """The first that is there counts. The last is the spelling of Alibaba's cloud clients for TIMER_DELIVER_MS."""
 
 _NUMBER = re.compile(r"-?[0-9]{1,18}")

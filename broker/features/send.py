@@ -26,7 +26,7 @@ from broker.features.transactions import HALF_TOPIC, halve
 from broker.filter.selection import EXPIRING, expiry_ms
 from broker.log.admission import Intake
 from broker.log.dedup import same_id
-from broker.log.requests import ONLY_REPEAT, Answer, PutMessage, refusal_frame
+from broker.log.requests import ONLY_REPEAT, Answer, PutMessage, illegal, refusal_frame
 from broker.log.sends import born_host
 from broker.metadata.groups import settings_of
 from broker.metadata.ops import CompactedTopicPut, LogicalTopicPut, Progress
@@ -89,27 +89,17 @@ class SendProcessor(Feature):
             raise _not_writable(self._config)
         name = topic.encode()
         info = self._intake.view.topic(name)
-        if info is None:
-            self._check_name(topic)
-            if logical is not None or header.broker_name.startswith(LOGICAL_GROUP):
-                raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {topic} does not exist here: refresh the route")
-        elif type(info) is LogicalTopicPut and logical is None:
+        if info is None and (logical is not None or header.broker_name.startswith(LOGICAL_GROUP)):
+            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {topic} does not exist here: refresh the route")
+        if type(info) is LogicalTopicPut and logical is None:
             raise IsLogical
-        if names.is_reserved(topic):
-            raise Refused(ResponseCode.NO_PERMISSION, f"topic {topic} is reserved for the system: send to another one")
-        if info is not None:
-            _check_queue(header.queue_id, info)
+        _check_target(topic, header.queue_id, info)
         batch = header.batch or request.code == RequestCode.SEND_BATCH_MESSAGE
         head = self._message(request, reply, name)
         if topic.startswith(names.RETRY_PREFIX):
             if batch:
-                raise Refused(ResponseCode.MESSAGE_ILLEGAL, f"a batch cannot go to the retry topic {topic}")
+                raise illegal(f"a batch cannot go to the retry topic {topic}")
             self._retry(head, request)
-        if len(request.body) > self._config.max_message_bytes:
-            raise Refused(
-                ResponseCode.MESSAGE_ILLEGAL,
-                f"body of {len(request.body)} bytes is over maxMessageSize, {self._config.max_message_bytes}",
-            )
         if type(info) is CompactedTopicPut:
             for raw in [each.properties for each in self._elements(request.body)] if batch else [head.properties]:
                 _check_keyed(raw, topic)
@@ -126,12 +116,8 @@ class SendProcessor(Feature):
         try:
             raw = header.properties.encode()
         except UnicodeEncodeError:
-            raise Refused(ResponseCode.MESSAGE_ILLEGAL, "the properties are not valid text (UTF-8)") from None
-        if len(raw) > properties.MAX_BYTES:
-            raise Refused(
-                ResponseCode.MESSAGE_ILLEGAL,
-                f"properties of {len(raw)} bytes are over the limit of {properties.MAX_BYTES}",
-            )
+            raise illegal("the properties are not valid text (UTF-8)") from None
+        _check_size(len(request.body), len(raw), self._config)
         return PutMessage(
             topic,
             header.queue_id,
@@ -156,7 +142,7 @@ class SendProcessor(Feature):
             found = properties.parse(head.properties)
             key = found.get("TIMER_DEL_UNIQKEY")
             if key and logical is not None:
-                raise Refused(ResponseCode.MESSAGE_ILLEGAL, "logical queues take no TIMER_DEL_UNIQKEY: recall it")
+                raise illegal("logical queues take no TIMER_DEL_UNIQKEY: recall it")
             if key:
                 self._cancel(request.header.topic, key, later(request, reply, ours=head.sequence is not None))
                 return
@@ -208,7 +194,7 @@ class SendProcessor(Feature):
         try:
             elements = iter_batch(body)
         except RecordError as error:
-            raise Refused(ResponseCode.MESSAGE_ILLEGAL, f"the batch cannot be read: {error}") from None
+            raise illegal(f"the batch cannot be read: {error}") from None
         if any(mark in body for mark in properties.MARKS):
             elements = [
                 BatchElement(each.body, properties.without(each.properties, *properties.MARKS), each.flag)
@@ -216,8 +202,7 @@ class SendProcessor(Feature):
             ]
         for each in elements if _may_wait(body) else ():
             if asks_to_wait(each.properties):
-                raise Refused(
-                    ResponseCode.MESSAGE_ILLEGAL,
+                raise illegal(
                     "a batch cannot hold delayed or transactional messages: send those one by one",
                 )
         return elements
@@ -249,13 +234,6 @@ class SendProcessor(Feature):
             topic = properties.get(head.properties, b"RETRY_TOPIC") or header.topic.encode()
             self._counters.add("dead_letters", 1, topic.decode(errors="replace"), group)
 
-    @staticmethod
-    def _check_name(topic: str) -> None:
-        try:
-            names.check_topic(topic)
-        except BadName as error:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"bad topic name: {error}") from None
-
 
 def _not_writable(config: BrokerConfig) -> Refused:
     """Why a broker takes no sends: it is read only, else its disk is down to the reserve."""
@@ -267,9 +245,27 @@ def _not_writable(config: BrokerConfig) -> Refused:
     )
 
 
-def _check_queue(queue_id: int, info: TopicInfo) -> None:
-    queues = max(info.read_queues, info.write_queues)
-    if queue_id >= queues:
+def _check_size(body: int, raw: int, config: BrokerConfig) -> None:
+    if raw > properties.MAX_BYTES:
+        raise illegal(f"properties of {raw} bytes are over the limit of {properties.MAX_BYTES}")
+    if body > config.max_message_bytes:
+        raise illegal(f"body of {body} bytes is over maxMessageSize, {config.max_message_bytes}")
+
+
+def _reserved(topic: str) -> Refused:
+    return Refused(ResponseCode.NO_PERMISSION, f"topic {topic} is reserved for the system: send to another one")
+
+
+def _check_target(topic: str, queue_id: int, info: TopicInfo | None) -> None:
+    """Raises `Refused` unless a client may send to this queue. `info` is None for a topic that does not exist yet."""
+    if info is None:
+        try:
+            names.check_topic(topic)
+        except BadName as error:
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"bad topic name: {error}") from None
+    if names.is_reserved(topic):
+        raise _reserved(topic)
+    if info is not None and queue_id >= (queues := max(info.read_queues, info.write_queues)):
         raise Refused(
             ResponseCode.INVALID_PARAMETER,
             f"queueId {queue_id} is out of range: topic {info.name} has queues 0 to {queues - 1}, refresh the route",
@@ -287,10 +283,9 @@ def _prioritise(message: PutMessage, info: TopicInfo) -> None:
 def _check_keyed(raw: bytes, topic: str) -> None:
     """Raises `Refused` for properties that a compacted topic does not take."""
     if not (properties.get(raw, b"KEYS") or b"").strip():
-        raise Refused(ResponseCode.MESSAGE_ILLEGAL, f"Required message key is missing: {topic} is compacted by key")
+        raise illegal(f"Required message key is missing: {topic} is compacted by key")
     if properties.get(raw, _EXPIRES):
-        raise Refused(
-            ResponseCode.MESSAGE_ILLEGAL,
+        raise illegal(
             f"{topic} is compacted, where a time to live would bring an older value back: delete the key instead",
         )
 
@@ -301,8 +296,7 @@ def _note_expiry(intake: Intake, head: PutMessage, raw: bytes) -> None:
     if said is None or topic.startswith(names.DLQ_PREFIX):
         return
     if expiry_ms(raw) is None:
-        raise Refused(
-            ResponseCode.MESSAGE_ILLEGAL,
+        raise illegal(
             f"{properties.EXPIRES}={said[:30].decode(errors='replace')} is no time in milliseconds since 1970:"
             f" now is {intake.log_time()}",
         )
@@ -345,15 +339,22 @@ class AtomicProcessor(Feature):
 
     def send(self, request: Typed[AtomicHeader], reply: ReplyTo) -> bytes | None:
         """Code 9021. The intake answers. Raises `Refused` before anything is placed."""
-        if not self._config.permission & 2 or self._store.closed_to_producers:
+        try:
+            self._admit(request, reply)
+        except Refused:
             self._counters.put_refused += 1
+            raise
+        return None
+
+    def _admit(self, request: Typed[AtomicHeader], reply: ReplyTo) -> None:
+        if not self._config.permission & 2 or self._store.closed_to_producers:
             raise _not_writable(self._config)
         header = request.header
         try:
             messages = [self._message(each, header, born_host(reply.peer)) for each in decode_atomic(request.body)]
             sequence = header.sequence
         except ProtocolError as error:
-            raise Refused(ResponseCode.MESSAGE_ILLEGAL, str(error)) from None
+            raise illegal(str(error)) from None
         for message in messages:
             _note_expiry(self._intake, message, message.properties)
         answer = later(request, reply, ours=True)
@@ -362,34 +363,26 @@ class AtomicProcessor(Feature):
                 self._again_in.send_nowait((messages, sequence, answer))
             except trio.WouldBlock:
                 raise Busy("too many repeated messages are being looked up") from None
-            return None
+            return
         self._intake.sends.put_atomic(messages, sequence, answer)
         for message in messages:
             self._counters.took(1, len(message.body), message.topic.decode())
-        return None
+        return
 
     def _message(self, each: AtomicMessage, header: AtomicHeader, host: bytes) -> PutMessage:
         topic, queue, sys_flag, flag, raw, body = each
-        self._check_topic(topic)
         info = self._intake.view.topic(topic.encode())
         if isinstance(info, LogicalTopicPut):
-            raise Refused(ResponseCode.MESSAGE_ILLEGAL, f"{topic} has logical queues, which take no atomic sends")
-        if info is not None and queue >= max(info.read_queues, info.write_queues):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"queue {queue} of topic {topic} does not exist")
-        if len(body) > self._config.max_message_bytes or len(raw) > properties.MAX_BYTES:
-            raise Refused(
-                ResponseCode.MESSAGE_ILLEGAL,
-                f"a message of {len(body)} bytes with properties of {len(raw)}:"
-                f" at most {self._config.max_message_bytes} and {properties.MAX_BYTES} are allowed",
-            )
+            raise illegal(f"{topic} has logical queues, which take no atomic sends")
+        _check_target(topic, queue, info)
+        if names.is_derived(topic):
+            raise _reserved(topic)
+        _check_size(len(body), len(raw), self._config)
         if isinstance(info, CompactedTopicPut):
             _check_keyed(raw, topic)
         raw = properties.without(raw, *properties.MARKS)
-        found = properties.parse(raw)
-        if found.get("TRAN_MSG") == "true" or found.get("DELAY") or any(key in found for key in TIMER_KEYS):
-            raise Refused(
-                ResponseCode.MESSAGE_ILLEGAL, "delayed and transactional messages cannot be stored together with others"
-            )
+        if asks_to_wait(raw):
+            raise illegal("delayed and transactional messages cannot be stored together with others")
         return PutMessage(
             topic.encode(),
             queue,
@@ -401,15 +394,6 @@ class AtomicProcessor(Feature):
             host,
             producer_group=header.producer_group,
         )
-
-    @staticmethod
-    def _check_topic(topic: str) -> None:
-        try:
-            names.check_topic(topic)
-        except BadName as error:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"bad topic name: {error}") from None
-        if names.is_reserved(topic) or names.is_derived(topic):
-            raise Refused(ResponseCode.NO_PERMISSION, f"topic {topic} is reserved for the system: send to another one")
 
     # --- what is sent again after an unknown outcome
 
@@ -437,7 +421,7 @@ class AtomicProcessor(Feature):
                 self._intake.sends.put_atomic(messages, sequence, answer)
                 return
         if any(record is None for record in records):
-            raise Refused(ResponseCode.MESSAGE_ILLEGAL, "some of these messages were stored before, others not")
+            raise illegal("some of these messages were stored before, others not")
         places = [(r.queue_id, r.queue_offset, offset_message_id(r.store_host, r.position)) for r in records if r]
         answer.reply.send(encode_response(answer.opaque, answer.serialize, 0, {"dup": "1"}, "", encode_places(places)))
 

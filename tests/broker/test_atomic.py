@@ -57,6 +57,7 @@ async def test_several_topics_go_into_one_entry(autojump_clock: MockClock) -> No
         (b"\x80", "1 to 1024 messages"),
         (encode_atomic([AtomicMessage("A", 70_000, 0, 0, b"", b"")]), "is no [topic"),
         (encode_atomic([AtomicMessage("A", 0, 0, 0, b"DELAY\x013\x02", b"")]), "cannot be stored together"),
+        (encode_atomic([AtomicMessage("A", 0, 0, 0, b"TRAN_MSG\x01TRUE\x02", b"")]), "cannot be stored together"),
     ],
 )
 async def test_what_cannot_be_stored_is_refused_with_the_reason(
@@ -68,6 +69,13 @@ async def test_what_cannot_be_stored_is_refused_with_the_reason(
         assert answer.code == ResponseCode.MESSAGE_ILLEGAL
         assert words in (answer.remark or "")
         assert replica.store.log.last.index == last
+        assert replica.parts.counters.put_refused == 1
+
+
+async def test_a_delay_of_zero_is_none_as_in_any_send(autojump_clock: MockClock) -> None:
+    async with open_local() as (_, user, _):
+        assert (await send(user, [AtomicMessage("A", 0, 0, 0, b"DELAY\x010\x02", b"now")], 0)).code == 0
+        assert [each.body for each in await drained(user, "A", 0, 1)] == [b"now"]
 
 
 async def test_the_next_leader_recognises_it(autojump_clock: MockClock) -> None:
