@@ -13,7 +13,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from broker.features.admin.moves import Moves
+from broker.features.admin.moves import TIDY_S, Moves
 from broker.features.logical_queues import Courier
 from broker.metadata.state import GroupState
 from broker.server.request import Refused
@@ -474,3 +474,28 @@ async def test_a_group_without_a_queue_does_not_create_the_topic_as_a_plain_one(
     header = SendHeader(producer_group="p", topic="T", queue_id=0, sys_flag=0, flag=0, born_timestamp=1, broker_name=C)
     await site.ask(C, RequestCode.SEND_MESSAGE, header.to_ext(), b"7")
     assert await site.read() == [(0, 7)]
+
+
+@simulated
+async def test_a_group_that_does_not_know_the_topic_is_told_by_its_home(site: Site) -> None:
+    kept = CreateTopicHeader(topic="T", read_queue_nums=1, write_queue_nums=1, perm=6, attributes="+reserve.time=48")
+    await site.ask(A, RequestCode.UPDATE_AND_CREATE_TOPIC, kept.to_ext())
+    await site.ask(C, RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"})
+    await trio.sleep(TIDY_S - 0.5)
+    assert C not in (await Placement.of(site.session, "T")).configs
+    await trio.sleep(TIDY_S + 1)
+    assert (await Placement.of(site.session, "T")).configs[C].attributes["reserve.time"] == "48"
+    await site.ask(C, foreign(7).code, foreign(7).ext, b"7")
+    await site.place(C)
+    assert await site.read() == [(0, 7)]
+
+
+def test_a_plain_topic_of_the_same_name_is_reported_and_kept(caplog: pytest.LogCaptureFixture) -> None:
+    async def test(site: Site) -> None:
+        await site.ask(C, RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"})
+        await site.ask(C, foreign(7).code, foreign(7).ext, b"7")
+        await trio.sleep(2 * TIDY_S + 1)
+        assert (await site.ask(C, foreign(8).code, foreign(8).ext, b"8")).ext["queueOffset"] == "1"
+
+    run(test)
+    assert any("T has plain queues in broker-c" in getattr(each, "error", "") for each in caplog.records)

@@ -185,8 +185,9 @@ class RequestCode(IntEnum):
     RELEASE_PIECES = 9032
     """trimq extension: logical queues let go of what a group holds of them, once it is read."""
     LIST_LEFTOVERS = 9033
-    REMOVE_GROUP = 9034
     """trimq extension: what would be lost with a replica group."""
+    REMOVE_GROUP = 9034
+    """trimq extension: a process closes its replica of a drained group."""
     PUT_SCHEDULE = 9050
     """Have a message sent again and again."""
     DELETE_SCHEDULE = 9051

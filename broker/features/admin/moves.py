@@ -25,6 +25,7 @@ import msgspec
 import trio
 
 from broker.features.admin.topics import TopicAdmin
+from broker.features.admin.wire_forms import topic_config
 from broker.features.consumer_groups import Leases
 from broker.features.feature import Feature, Peers, ReplicaContext
 from broker.features.logical_queues import AGAIN_S, Homes, LogicalQueues, succeeded
@@ -37,6 +38,7 @@ from broker.replication.base import ReplicatorError
 from broker.replication.master_slave.rules import RAFT
 from broker.server.request import Refused, Request
 from trimq.errors import BadName
+from trimq.logs import ThrottledLog
 from trimq.message import names
 from trimq.wire.body.base import Body, encode_body
 from trimq.wire.body.route import GLOBAL_SCOPE, MappingDetail, MappingItem
@@ -263,9 +265,10 @@ class Moves(Feature):
             raise _bad(f"{group} does not know queue {highest} of {topic}, or has used up its physical queues")
 
     async def run_term(self) -> None:
-        """A term's service: hand over what is sealed, and tidy the chains."""
+        """A term's service: hand over what is sealed, tidy the chains, and tell new groups of the topics."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_tidy)
+            nursery.start_soon(self._keep_introducing)
             busy: set[tuple[str, str]] = set()  # membership only
             while True:
                 changed = self._homes.changed
@@ -399,6 +402,52 @@ class Moves(Feature):
             return 0
         await self._intake.apply([info.changed(info.mapping.with_chains(shorter))])
         return len(shorter)
+
+    # --- groups that came later
+
+    async def _keep_introducing(self) -> None:
+        """Tell groups that create topics by themselves which names are taken; the home of queue 0 does that.
+
+        While a topic's own groups are away, a send would create it there as a plain one, which no consumer reads.
+        """
+        complaints = ThrottledLog(log)
+        strangers: list[tuple[str, str]] = []
+        while True:
+            await trio.sleep(TIDY_S)
+            before, strangers = set(strangers), await self._strangers()
+            for topic, group in strangers:
+                if (topic, group) in before:  # else a tool may be on its way from group to group, deleting it
+                    try:
+                        await self._introduce(topic, group)
+                    except (Refused, ReplicatorError) as error:
+                        event = "a group may hold this topic as a plain one, which consumers do not read"
+                        complaints.warning(event, group, topic=topic, error=str(error))
+
+    async def _strangers(self) -> list[tuple[str, str]]:
+        """Topic and group, wherever the name server shows the template but not the topic's logical queues."""
+        found: list[tuple[str, str]] = []
+        for topic in [name for name, info in self._state.topics.logical.items() if 0 in info.mapping.at_home]:
+            knowing = (await self._homes.route(topic)).topicQueueMappingByBroker or {}
+            found += [
+                (topic, each.brokerName)
+                for each in (await self._homes.route(names.DEFAULT_TOPIC)).brokerDatas
+                if each.cluster == self._config.cluster_name
+                and self._name in knowing
+                and each.brokerName not in knowing
+            ]
+        return found
+
+    async def _introduce(self, topic: str, group: str) -> None:
+        """Give a group the topic, without any of its queues. Raises `Refused`."""
+        info = await self._homes.topic(topic)
+        ext = CreateTopicHeader.like(topic_config(info), 0, 0, info.perm).to_ext()
+        detail = MappingDetail(bname=group, epoch=info.mapping.epoch, topic=topic, totalQueues=info.mapping.total)
+        for command in (
+            Command(code=RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC, ext=ext, body=detail.to_json()),
+            Command(code=RequestCode.UPDATE_AND_CREATE_TOPIC, ext=ext),  # its attributes
+        ):
+            succeeded(await self._homes.ask(names.DEFAULT_TOPIC, group, command))
+        log.info("a group was told of logical queues", extra={"topic": topic, "to": group})
 
 
 def _started(queue: int, chain: Chain, item: MappingItem) -> Chain:

@@ -156,25 +156,12 @@ class Placement:
             bname=group, epoch=self.epoch + 1, hostedQueues=hosted, topic=self.topic, totalQueues=total
         )
         like = next(iter(self.configs.values()), TopicConfig(topicName=self.topic))
-        header = _header(like, used + len(new), used + len(new), like.perm)
+        header = CreateTopicHeader.like(like, used + len(new), used + len(new), like.perm).to_ext()
         await self.session.ask(
             self.leaders[group], RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC, header, detail.to_json()
         )
         if like.attributes and group not in self.configs:  # limits of its retention, for example
             await self.session.ask(self.leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header)
-
-
-def _header(like: TopicConfig, read: int, write: int, perm: int) -> dict[str, str]:
-    return CreateTopicHeader(
-        topic=like.topicName,
-        read_queue_nums=read,
-        write_queue_nums=write,
-        perm=perm,
-        topic_filter_type=like.topicFilterType,
-        topic_sys_flag=like.topicSysFlag,
-        order=like.order,
-        attributes=",".join(f"+{name}={value}" for name, value in like.attributes.items()),
-    ).to_ext()
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,7 +225,7 @@ class Drain:
                 steps.append(f"{name}: is created in {heir}")
             steps.append(f"{name}: becomes read only in {self.group}")
             for group, perm in () if preview else perms.items():
-                header = _header(config, config.readQueueNums, config.writeQueueNums, perm)
+                header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
                 await self.session.ask(leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header)
         return steps
 

@@ -5,6 +5,7 @@ Inspection: codes 303, 307, 308, 309, 315, 321 and 9001. The codes 21, 28, 200 a
 
 from __future__ import annotations
 
+from trimq.wire.body.topic_config import TopicConfig
 from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
@@ -105,6 +106,20 @@ class CreateTopicHeader(Header, frozen=True, kw_only=True):
     force: bool | None = None
     auto: bool = False
     """trimq extension: create the topic as a first send to it would, where that is allowed; leave one that exists."""
+
+    @classmethod
+    def like(cls, topic: TopicConfig, read: int, write: int, perm: int) -> CreateTopicHeader:
+        """With these queues and this permission, and all else as that topic has it."""
+        return cls(
+            topic=topic.topicName,
+            read_queue_nums=read,
+            write_queue_nums=write,
+            perm=perm,
+            topic_filter_type=topic.topicFilterType,
+            topic_sys_flag=topic.topicSysFlag,
+            order=topic.order,
+            attributes=",".join(f"+{name}={value}" for name, value in topic.attributes.items()),
+        )
 
 
 class PurgeTopicHeader(Header, frozen=True, kw_only=True):
