@@ -58,6 +58,10 @@ async def fill(site: Site) -> None:
                 packed.addfile(member, io.BytesIO(content))
 
 
+async def idle(_: Courier) -> None:
+    await trio.sleep_forever()
+
+
 if __name__ == "__main__":
-    with patch.object(Courier, "run_term", lambda _: trio.sleep_forever()):
+    with patch.object(Courier, "run_term", idle):
         run(fill)
