@@ -295,6 +295,8 @@ class MessageStore:
         """The slowest read from disk for a consumer since the start."""
         self._snapshots: list[int] = []
         self._snapshot_end = 0
+        self._grown = trio.Event()
+        """Much was written, and a snapshot covers it: retention does not wait for its time."""
         self._snapshot_lock = trio.Lock()
         self._segment_times: dict[int, int] = {}
         self._forgotten_below = 0
@@ -595,12 +597,11 @@ class MessageStore:
 
     async def run_snapshots(self) -> None:
         """After so many bytes or entries, or so long with changes."""
-        config = self.config
         since = rested = trio.current_time()
         pause = SNAPSHOT_PAUSE_S
         while True:
             await trio.sleep(MARKS_EVERY_S)
-            grown = self.dispatched_end - self._snapshot_end
+            config, grown = self.config, self.dispatched_end - self._snapshot_end
             entries = self.dispatched - (self._snapshots[0] if self._snapshots else 0)
             now = trio.current_time()
             due = (
@@ -613,11 +614,15 @@ class MessageStore:
                 await self._try(self.snapshot, "snapshot not written")
                 rested = trio.current_time() + pause
                 pause = min(2 * pause, config.snapshot_every_s)
+                if grown >= config.snapshot_every_bytes:
+                    self._grown.set()
 
     async def run_retention(self) -> None:
         """Remove what is old, or what the disk has no room for."""
         while True:
-            await trio.sleep(RETENTION_EVERY_S)
+            with trio.move_on_after(RETENTION_EVERY_S):
+                await self._grown.wait()
+            self._grown = trio.Event()
             if self.log.formed and self.log.fault is None:
                 await self._try(self.retain, "retention failed")
 
