@@ -319,7 +319,8 @@ class Wiring:
 
         leaderless = Leaderless(replica, forwarder, members.consumer_ids)
         consumers = ConsumerProcessor(replica, members, leases, pending, first, leaderless)
-        sends = SendProcessor(replica, placing, timers.cancel_by_send)
+        compaction = Compaction(replica)
+        sends = SendProcessor(replica, placing, timers.cancel_by_send, compaction)
         send_back = SendBackProcessor(
             replica, statistics, self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back")
         )
@@ -334,7 +335,7 @@ class Wiring:
         processors = Processors(
             send=sends,
             plain=PlainSends(replica.intake.sends, replica.config, replica.store, replica.counters.took),
-            atomic=AtomicProcessor(replica),
+            atomic=AtomicProcessor(replica, compaction),
             pull=pulls,
             pop=pops,
             pop_questions=PopQuestions(replica, pops.choosing, pops.waits),
@@ -402,7 +403,7 @@ class Wiring:
                 moves.run_term,
                 courier.run_term,
                 retention.run_term,
-                Compaction(replica).run_term,
+                compaction.run_term,
                 members.run_term,
                 members.expire_inherited,
                 partial(log_in_sync, state, intake, replicator),

@@ -6,6 +6,9 @@ replica serves those offsets from the blocks, and retention may take the origina
 A pass may end anywhere. Each block stands for itself, and they are written from low offsets to high ones, so a key's
 older values are gone before its tombstone is. The next leader begins anew.
 
+Producers can be faster than passes, and then no disk is large enough. So sends to compacted topics spend *credit*,
+which each look renews and which passes earn by reading.
+
 Keys and tombstones are RocketMQ's: the whole of KEYS is the key, within one queue, and an empty body deletes it.
 """
 
@@ -19,7 +22,7 @@ from typing import Final, TypeVarTuple
 
 import trio
 
-from broker.features.feature import Feature
+from broker.features.feature import Feature, ReplicaContext
 from broker.log.requests import Refused
 from broker.metadata.ops import Compacted, CompactedTopicPut, queue_of, tid_of
 from broker.replication.base import Busy, ReplicatorError
@@ -52,13 +55,30 @@ READ_COUNT: Final = 512
 READ_BYTES: Final = 512 << 10
 GAP_MAX: Final = 64
 """Reading so many superseded messages costs less than beginning another read."""
+CREDIT_BYTES: Final = 64 << 20
+"""What producers may send from one look on. When half of it is spent, the next look does not wait for its time."""
+READ_PER_CREDIT: Final = 4
+"""A pass reads what is new twice at most, so meanwhile half as much may come: a backlog shrinks from pass to pass."""
 
 
 class Compaction(Feature):
     """Compacts the queues that are due, while this replica is the ready leader."""
 
-    _room = 0
-    """What the running passes have left of `KEYS_MAX`."""
+    def __init__(self, replica: ReplicaContext) -> None:
+        super().__init__(replica)
+        self._room = 0
+        """What the running passes have left of `KEYS_MAX`."""
+        self._credit = CREDIT_BYTES
+        self._hurry = trio.Event()
+
+    def spend(self, size: int) -> None:
+        """So many bytes are about to be stored in a compacted topic. Raises `Busy`."""
+        if self._credit <= 0:
+            self._counters.compaction_refusals += 1
+            raise Busy("compacted topics are written faster than they are compacted")
+        self._credit -= size
+        if self._credit < CREDIT_BYTES // 2:
+            self._hurry.set()
 
     async def run_term(self) -> None:
         """Until cancelled."""
@@ -68,7 +88,9 @@ class Compaction(Feature):
                     "a topic is not compacted: a version without compaction made it", extra={"topic": info.name}
                 )
         while True:
-            await trio.sleep(LOOK_EVERY_S)
+            with trio.move_on_after(LOOK_EVERY_S):
+                await self._hurry.wait()
+            self._credit, self._hurry = CREDIT_BYTES, trio.Event()
             queues = self._state.compacted
             reach = self._store.log.segment_bytes + GROWTH * sum(blocks.size for blocks in queues.values())
             due = [each for each in sorted(queues.items()) if await self._tried(self._is_due, *each, reach)]
@@ -153,7 +175,9 @@ class Compaction(Feature):
         found = await self._store.get_from_disk(key, at, count, READ_BYTES, None)
         if not found.count:
             raise StoreError(f"offset {at} cannot be read")
-        return b"".join(found.parts), found.next_offset
+        data = b"".join(found.parts)
+        self._credit += len(data) // READ_PER_CREDIT
+        return data, found.next_offset
 
     async def _write(self, key: int, first: int, end: int, records: bytearray, *, wait: bool) -> None:
         ops = [Compacted(tid_of(key), queue_of(key), first, end, bytes(records))]

@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 import trio
 
 from broker.config import BrokerConfig
+from broker.features.compaction import Compaction
 from broker.features.delay_routing import TIMER_KEYS, Placing
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.transactions import HALF_TOPIC, halve
@@ -27,7 +28,7 @@ from broker.filter.selection import EXPIRING, expiry_ms
 from broker.log.admission import Intake
 from broker.log.dedup import same_id
 from broker.log.requests import ONLY_REPEAT, Answer, PutMessage, illegal, refusal_frame
-from broker.log.sends import born_host
+from broker.log.sends import RECORD_BYTES, born_host
 from broker.metadata.groups import settings_of
 from broker.metadata.ops import CompactedTopicPut, LogicalTopicPut, Progress
 from broker.metadata.topics import TopicInfo
@@ -59,8 +60,15 @@ _EXPIRES = properties.EXPIRES.encode()
 class SendProcessor(Feature):
     """Takes sends of one replica. Register it for a leader that admits."""
 
-    def __init__(self, replica: ReplicaContext, placing: Placing, cancel: Callable[[str, str, Answer], None]) -> None:
+    def __init__(
+        self,
+        replica: ReplicaContext,
+        placing: Placing,
+        cancel: Callable[[str, str, Answer], None],
+        compaction: Compaction,
+    ) -> None:
         super().__init__(replica)
+        self._compaction = compaction
         self._cancel = cancel
         self._placing = placing
         self._intake.sends.on_same_id = self._count_same_ids
@@ -101,8 +109,10 @@ class SendProcessor(Feature):
                 raise illegal(f"a batch cannot go to the retry topic {topic}")
             self._retry(head, request)
         if type(info) is CompactedTopicPut:
-            for raw in [each.properties for each in self._elements(request.body)] if batch else [head.properties]:
+            raws = [each.properties for each in self._elements(request.body)] if batch else [head.properties]
+            for raw in raws:
                 _check_keyed(raw, topic)
+            self._compaction.spend(len(request.body) + len(head.properties) + len(raws) * RECORD_BYTES)
         if batch:
             self._put_batch(head, request, reply)
         else:
@@ -331,8 +341,9 @@ CANDIDATES_MAX = 64
 class AtomicProcessor(Feature):
     """Takes messages of several topics together. Register it for a leader that admits."""
 
-    def __init__(self, replica: ReplicaContext) -> None:
+    def __init__(self, replica: ReplicaContext, compaction: Compaction) -> None:
         super().__init__(replica)
+        self._compaction = compaction
         self._again_in, self._again_out = trio.open_memory_channel[
             tuple[list[PutMessage], tuple[int, int, int, int] | None, Answer]
         ](AGAIN_MAX)
@@ -355,6 +366,8 @@ class AtomicProcessor(Feature):
             sequence = header.sequence
         except ProtocolError as error:
             raise illegal(str(error)) from None
+        if keyed := [each for each in messages if isinstance(self._intake.view.topic(each.topic), CompactedTopicPut)]:
+            self._compaction.spend(sum(len(each.body) + len(each.properties) + RECORD_BYTES for each in keyed))
         for message in messages:
             _note_expiry(self._intake, message, message.properties)
         answer = later(request, reply, ours=True)

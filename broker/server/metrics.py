@@ -63,6 +63,7 @@ class Counters:
     expired_messages: int = 0
     compactions: int = 0
     compaction_bytes: int = 0
+    compaction_refusals: int = 0
 
     by_topic: dict[str, dict[tuple[str, str], int]] = field(default_factory=dict)
     """Counter → (topic, consumer group) → its share."""
@@ -190,6 +191,7 @@ _TOLD: Final = {
     "expired_messages": "Times that a read passed over a message whose time to live was over.",
     "compactions": "Passes over a queue of a compacted topic.",
     "compaction_bytes": "Bytes of messages that these passes kept, and wrote anew.",
+    "compaction_refusals": "Sends that were answered as busy because compaction was behind.",
     "replies": "Replies to requests that were taken, whether they reached their client or not.",
 }
 

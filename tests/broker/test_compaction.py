@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 from unittest.mock import patch
@@ -13,6 +14,7 @@ import trio
 from broker.features import compaction, feature
 from broker.metadata.ops import TopicPut
 from broker.replica import Replica
+from broker.store.message_store import RETENTION_EVERY_S
 from trimq import Client, Message, Queue, Sql, Start, Tag
 from trimq.errors import BadRequest, TrimqError
 from trimq.sim.cluster import CLIENT_IP, SimSettings, Simulation, simulate
@@ -226,3 +228,39 @@ async def test_every_member_has_to_know_compaction(sim: Simulation) -> None:
         ):
             await mq.admin.create_topic("T", compacted=True)
         assert leader(sim).state.topics.get(b"T") is None
+
+
+@simulate(1, settings=SETTINGS)
+async def test_producers_cannot_run_away_from_slow_passes(sim: Simulation) -> None:
+    replica, backlog = leader(sim), 0
+    read = replica.store.get_from_disk
+
+    async def slowly(key: int, at: int, count: int, *more: Any) -> Any:
+        await trio.sleep(0.05)
+        return await read(key, at, min(count, 4), *more)
+
+    async with sim.client() as mq:
+        await mq.admin.create_topic("T", queues=1, compacted=True)
+        (blocks,) = replica.state.compacted.values()
+        with patch.object(compaction, "CREDIT_BYTES", 20_000), patch.object(replica.store, "get_from_disk", slowly):
+            await trio.sleep(1)
+            for number in range(300):
+                receipt = await mq.send("T", b"%1000d" % number, keys=[str(number % 3)])
+                assert receipt.offset == number
+                backlog = max(backlog, number - blocks.end)
+        assert backlog < 4 * 20
+        assert replica.parts.counters.compaction_refusals
+        async with mq.table("T") as table:
+            assert sorted(map(int, table.values())) == [297, 298, 299]
+
+
+@simulate(1, settings=SETTINGS)
+async def test_retention_looks_early_when_much_was_written(sim: Simulation) -> None:
+    store = leader(sim).store
+    store.config = replace(store.config, snapshot_every_bytes=SEGMENT)
+    async with sim.client() as mq:
+        await mq.admin.create_topic("T", queues=1, compacted=True)
+        while not store.log.first_position:
+            assert trio.current_time() < RETENTION_EVERY_S
+            await mq.send("T", sim.rng.randbytes(4_000), keys=["k"])
+            await trio.sleep(0.03)

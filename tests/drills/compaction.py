@@ -19,6 +19,7 @@ from pathlib import Path
 import trio
 
 import trimq
+from broker.features.compaction import CREDIT_BYTES
 from broker.store.message_store import SNAPSHOT_EVERY_BYTES
 from tests.drills.support import segments
 from tests.support.processes import SEGMENT_BYTES, local_cluster
@@ -137,6 +138,8 @@ async def drill(cluster: LocalCluster, updates: int, keys: int, size: int, rebui
         return figures | {
             "disk_peak_mb": work.peak / MB,
             "disk_bound_mb": bound / MB,
+            # Twice the credit each: what a pass works on, what comes meanwhile, and that again after a failover.
+            "disk_peak_bound_mb": (5 * live + 2 * SEGMENT_BYTES + SNAPSHOT_EVERY_BYTES + 6 * CREDIT_BYTES) / MB,
             "live_mb": live / MB,
             "log_written_mb": segments(cluster, cluster.nodes[0], GROUP)[-1] / MB,
             "wrong_keys": wrong,
@@ -164,7 +167,8 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory:
         figures = run(Path(directory), asked.updates, asked.keys, asked.size, rebuild=True)
     print(json.dumps({name: round(value, 2) for name, value in figures.items()}))
-    return int(figures["wrong_keys"] > 0 or figures["disk_mb"] > figures["disk_bound_mb"])
+    over = [name for name in ("disk", "disk_peak") if figures[f"{name}_mb"] > figures[f"{name}_bound_mb"]]
+    return int(bool(figures["wrong_keys"] or over))
 
 
 if __name__ == "__main__":

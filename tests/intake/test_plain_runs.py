@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from broker.auth.access import Access
+from broker.features.compaction import Compaction
 from broker.features.delay_routing import Placing, Wheel
 from broker.features.feature import ReplicaContext
 from broker.features.send import SendProcessor
@@ -78,7 +79,7 @@ class Server:
             self.config, self.replica.state, store=roomy, intake=intake, replicator=None, clients=ClientTable(),
             clock=clock, counters=self.counters, access=Access({}),
         )  # fmt: skip
-        self._single = SendProcessor(served, Placing(served, Wheel(3_600_000)), lambda *_: None)
+        self._single = SendProcessor(served, Placing(served, Wheel(3_600_000)), lambda *_: None, Compaction(served))
         self._take = PlainSends(intake.sends, self.config, roomy, self.counters.took).take if runs else None
         self.batches = 0
         plain_batch = intake.sends.plain_batch
