@@ -380,7 +380,6 @@ class AtomicProcessor(Feature):
         self._intake.sends.put_atomic(messages, sequence, answer)
         for message in messages:
             self._counters.took(1, len(message.body), message.topic.decode())
-        return
 
     def _message(self, each: AtomicMessage, header: AtomicHeader, host: bytes) -> PutMessage:
         topic, queue, sys_flag, flag, raw, body = each
