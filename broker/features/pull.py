@@ -18,7 +18,7 @@ the one that serves them keeps them, with or without the key.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
 import trio
 from msgspec.structs import replace
@@ -38,13 +38,11 @@ from broker.store.errors import StoreError
 from broker.store.message_store import Found, NeedDisk
 from trimq.message.tags import TagFilter
 from trimq.remoting.listening import CROWDED_BYTES
+from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import encode_response
 from trimq.wire.headers.pull import PullFlag, PullHeader
 from trimq.wire.responses import encode_pull_head
-
-if TYPE_CHECKING:
-    from trimq.remoting.server import ReplyTo
 
 __all__ = ["PullProcessor", "Redirect", "check_type", "parse_failed"]
 
@@ -59,6 +57,8 @@ IN_FLIGHT_S = 0.2
 OURS_COUNT_MAX = 1024
 OURS_BYTES_MAX = 1 << 20
 """For clients that said HELLO: one answer may be larger than RocketMQ's 32 messages, 256 KiB."""
+APART_BYTES = 16 << 10
+"""An answer of this size is worth a system call of its own; smaller ones are copied, and those of a pass share one."""
 
 FORMER_MASTER = "this replica does not know yet whether what it alone holds still counts"
 
@@ -461,10 +461,10 @@ class PullProcessor(Feature):
         return True
 
     def _respond(
-        self, pull: HeldPull, code: int, next_offset: int, *, parts: list[bytes] | None = None, remark: str = ""
+        self, pull: HeldPull, code: int, next_offset: int, *, parts: Sequence[bytes | memoryview] = (), remark: str = ""
     ) -> None:
         low, end = self._bounds(pull.key)
-        size = sum(map(len, parts)) if parts else 0
+        size = sum(map(len, parts))
         if size and next_offset < end:
             suggest = self._redirect.suggest(pull.group, self._store.position_of(pull.key, next_offset))
         else:
@@ -472,4 +472,7 @@ class PullProcessor(Feature):
         head = encode_pull_head(
             pull.opaque, pull.serialize, code, next_offset, low, end, size, suggest=suggest, remark=remark
         )
-        pull.reply.send(b"".join((head, *parts)) if parts else head)
+        if size >= APART_BYTES and isinstance(pull.reply, Connection):
+            pull.reply.send_parts((head, *parts))
+        else:
+            pull.reply.send(b"".join((head, *parts)))

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import errno
 from array import array
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -57,7 +57,8 @@ class Found(Struct, frozen=True, gc=False):
     next_offset: int
     """Where to read on: beyond messages that the filter dropped, too."""
     count: int
-    parts: list[bytes]
+    parts: Sequence[bytes | memoryview]
+    """A view holds its whole entry in memory: copy what is to be kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,12 +93,12 @@ class Pulls:
         if words is None:
             return _NEED_DISK
         next_offset, count, ranges = _choose(words, offset, max_count, max_bytes, wanted)
-        parts: list[bytes] = []
+        parts: list[memoryview] = []
         for position, size in ranges:
             view = self._log.cached_bytes(position, size)
             if view is None:
                 return _NEED_DISK
-            parts.append(bytes(view))
+            parts.append(view)
         return Found(next_offset, count, parts)
 
     def _get_tested(

@@ -256,3 +256,44 @@ async def test_a_connection_that_broke_is_found_by_the_writer() -> None:
             while not conn.closed:
                 conn.send(bytes(1000))
                 await trio.sleep(0.001)
+
+
+class InParts(Addresses):
+    """Echoes bodies, in parts of as many bytes as the request's code says; 0: whole."""
+
+    def on_frames(self, conn, frames):
+        for request in map(decode, frames):
+            answer, size = response_to(request, 0, body=bytes(request.body) * 1000), request.code
+            if size:
+                conn.send_parts([memoryview(answer)[at : at + size] for at in range(0, len(answer), size)])
+            else:
+                conn.send(answer)
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(
+    "asked",
+    [
+        pytest.param([(1000, 30), (1000, 30)], id="at once"),
+        pytest.param([(0, 1), (1000, 30)], id="behind what is queued"),
+        pytest.param([(30_000, 6000), (1000, 30)], id="more than the socket takes"),
+        pytest.param([(10, 30), (1000, 30)], id="more parts than a call takes"),
+    ],
+)
+async def test_answers_in_parts_arrive_whole_and_in_order(asked):
+    rng = random.Random(1)
+    requests = [Command(code=part, opaque=at, body=rng.randbytes(size)) for at, (part, size) in enumerate(asked)]
+    expected = b"".join(response_to(each, 0, body=each.body * 1000) for each in requests)
+    server = RemotingServer(InParts())
+    async with trio.open_nursery() as nursery:
+        port = await nursery.start(server.serve, TrioNetwork(), "127.0.0.1", 0)
+        async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
+            await stream.send_all(b"".join(map(encode, requests)))
+            came = bytearray()
+            async for data in stream:
+                came += data
+                if len(came) >= len(expected):
+                    break
+        nursery.cancel_scope.cancel()
+    assert came == expected
+    assert server.statistics().held_bytes == 0

@@ -240,6 +240,17 @@ class Connection:
         if not self._passing:
             self._send_now()
 
+    def send_parts(self, parts: Sequence[bytes | memoryview]) -> None:
+        """`send` for a frame in parts. What a plain socket takes at once is not copied, and no part is kept."""
+        sent = 0
+        gather = getattr(self.stream, "send_parts_now", None)
+        if gather is not None and not (self.closed or self._writing or self._outbox):
+            sent = gather(parts)
+        if sent < sum(map(len, parts)):
+            self.send(b"".join(parts)[sent:])
+        else:
+            self.last_activity = trio.current_time()
+
     def _send_now(self) -> None:
         """Send what goes out without waiting; a writer gets the rest. Saves a pass of the scheduler per answer."""
         if self._writing:

@@ -22,7 +22,7 @@ import resource
 import socket
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -138,6 +138,13 @@ class TrioStream:
         try:
             return os.write(self._socket.fileno(), data)
         except OSError:  # no room, or the link is gone: `send_all` waits, or says so
+            return 0
+
+    def send_parts_now(self, parts: Sequence[bytes | memoryview]) -> int:
+        """`send_now` without joining the parts first."""
+        try:
+            return os.writev(self._socket.fileno(), parts)
+        except OSError:  # also: more parts than one call takes
             return 0
 
     async def aclose(self) -> None:

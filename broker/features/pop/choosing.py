@@ -540,7 +540,7 @@ class PopChoosing(Feature):
         part.next = found.next_offset
         for raw in found.parts:
             for head in iter_records(raw):
-                part.records.append(raw[head.at : head.at + head.size])
+                part.records.append(bytes(raw[head.at : head.at + head.size]))
                 part.offsets.append(head.queue_offset)
 
     def worth_logging(self, wait: PopWait, part: Part) -> bool:

@@ -220,7 +220,7 @@ class PopQuestions(Feature):
             deadline=0.0,
         )
         check_wait(self._config, self._intake, wait)
-        parts: list[bytes] = []
+        parts: list[bytes | memoryview] = []
         rest, left = 0, wait.count
         gid = self._intake.ensure_group(wait.group).gid
         for _, topic, queue in self._choosing.queues(wait):
