@@ -35,7 +35,7 @@ import trio
 
 from trimq import Client, Message, Producer, PullConsumer, Queue, Received, Start
 from trimq.client.model import SendStatus
-from trimq.errors import NotStored, SendUnknown, TrimqError
+from trimq.errors import NotStored, TrimqError
 from trimq.testing.local_cluster import LocalCluster
 
 BODY_BYTES = 1024
@@ -56,6 +56,7 @@ _NO_PROGRESS_S = 60.0
 CONSUMERS = 3
 COMMITTING_GROUPS = 3
 READERS_GROUP = "drill-readers"
+_ERRORS_KEPT = 5
 _ASK_EVERY_S = 0.25
 _ANSWER_S = 10.0
 
@@ -123,12 +124,19 @@ class History:
     """How often a value reached a consumer of the drill."""
     slowest_send_s: float = 0.0
     client_errors: int = 0
+    first_errors: list[str] = field(default_factory=list)
     short: int = 0
     """Sends that a master stored without the slaves it should have waited for."""
     acked_at: dict[Value, float] = field(default_factory=dict)
     """When the acknowledgement came (`trio.current_time()`)."""
     blows_at: list[float] = field(default_factory=list)
     """When each round struck."""
+
+    def note_error(self, call: str, error: TrimqError) -> None:
+        """Count a call that failed, and keep the words of the first few."""
+        self.client_errors += 1
+        if len(self.first_errors) < _ERRORS_KEPT:
+            self.first_errors.append(f"{call}: {error}")
 
     def begin(self, value: Value, queue: QueueId) -> None:
         self.sends[value] = (queue, Outcome.UNKNOWN)
@@ -178,11 +186,11 @@ class Sender:
         begun = trio.current_time()
         try:
             receipt = await self.producer.send(message, queue=queue)
-        except NotStored:
-            self.history.client_errors += 1
+        except NotStored as error:
+            self.history.note_error("send", error)
             self.history.end(value, Outcome.FAILED)
-        except (SendUnknown, TrimqError):
-            self.history.client_errors += 1
+        except TrimqError as error:
+            self.history.note_error("send", error)
         else:
             if receipt.status is SendStatus.OK:
                 self.history.end(value, Outcome.OK, trio.current_time())
@@ -333,8 +341,8 @@ async def _ask(consumer: PullConsumer, group: str, queue: Queue, history: Histor
             _, end = await consumer.bounds(queue)
             await consumer.commit({queue: end})
         told = await consumer.committed(queue)
-    except TrimqError:
-        history.client_errors += 1
+    except TrimqError as error:
+        history.note_error(f"offset of {queue}", error)
         return
     if told is not None:
         history.told_offsets[group, QueueId(queue.topic, queue.group, queue.id)].append(told)

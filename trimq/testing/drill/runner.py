@@ -453,6 +453,8 @@ def _print_verdict(verdict: Verdict) -> None:
     table.add_row("slowest send", f"{verdict.slowest_send_ms} ms")
     console = Console(width=None if sys.stdout.isatty() else 120)
     console.print(table)
+    for error in verdict.first_errors:
+        console.print(error, style="dim", markup=False)
     for example in verdict.examples:
         console.print(f"[red]{example}[/]")
     words = {0: "[bold green]held[/]: nothing lost, doubled or reordered", 1: "[bold red]VIOLATED[/]"}

@@ -83,6 +83,8 @@ class Verdict:
     """Why the run proves nothing; empty when it does."""
     examples: list[str] = field(default_factory=list)
     """The first few violations, in words."""
+    first_errors: list[str] = field(default_factory=list)
+    """The first few of `client_errors`, in words."""
 
     @property
     def violations(self) -> int:
@@ -118,6 +120,7 @@ def judge(history: History) -> Verdict:
     verdict.unknown = outcomes.count(Outcome.UNKNOWN)
     verdict.redelivered = sum(times - 1 for times in history.deliveries.values())
     verdict.client_errors = history.client_errors
+    verdict.first_errors = history.first_errors
     verdict.slowest_send_ms = round(history.slowest_send_s * 1000)
     verdict.short = history.short
     return verdict
