@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trimq.errors import NotStored
+from trimq.errors import TrimqError
 from trimq.testing.drill.load import History, Outcome, QueueId, Stored, Value, make_body, read_body
 from trimq.testing.drill.verdict import Verdict, _before_blow_ms, judge, percentiles
 
@@ -116,7 +116,7 @@ def test_the_loss_window_counts_to_the_blow_that_lost_the_message() -> None:
 def test_failed_calls_are_all_counted_and_the_first_ones_named():
     history = history_of(0)
     for number in range(100):
-        history.note_error("send", NotStored(f"reason {number}"))
+        history.note_error("send", TrimqError(f"reason {number}"))
     verdict = judge(history)
     assert (verdict.client_errors, verdict.violations) == (100, 0)
     assert verdict.first_errors == [f"send: reason {number}" for number in range(5)]
