@@ -770,15 +770,19 @@ class PeerTransport:
         groups = sorted(link.groups)
         link.groups.clear()
         for name in groups:
+            self._complained.pop((link.address, name), None)  # only now is it sure that the peer agreed, too
             self._lost(link, name)
 
-    def _lost(self, link: PeerLink, group: str) -> None:
-        """A group has lost a peer. It may need another that is back unnoticed: those are dialled now."""
+    def _lost(self, link: PeerLink, group: str, *, refused: bool = False) -> None:
+        """A group has lost a peer. It may need another that is back unnoticed: those are dialled now.
+
+        Not after a refusal, or two peers that refuse would be dialled in turn without a pause.
+        """
         endpoint = self._endpoints.get(group)
         if endpoint is not None:
             endpoint.link_down(link.address)
         for other in self._links.values():
-            if other is not link and other.session is None:
+            if not refused and other is not link and other.session is None:
                 other.review()
 
     async def _probe(self, link: PeerLink) -> None:
@@ -831,7 +835,6 @@ class PeerTransport:
             session.refused_groups.add(group)
             self._disagree(link, session, group)
             return
-        self._complained.pop((link.address, group), None)
         session.refused_groups.discard(group)
         if group not in link.groups:
             link.groups.add(group)
@@ -841,7 +844,7 @@ class PeerTransport:
         """The group does not use this session; without any group in agreement there is no point in keeping it."""
         if group in link.groups:
             link.groups.discard(group)
-            self._lost(link, group)
+            self._lost(link, group, refused=not session.peer_stops)
         if not link.groups and all(name in session.refused_groups for name in link.wanted_by):
             session.all_refused = True
             session.closing = True

@@ -208,6 +208,27 @@ async def test_a_link_without_any_agreement_is_closed_and_tried_slowly(
         assert sum("cluster differs" in r.message for r in caplog.records) <= 4
 
 
+async def test_a_node_that_two_peers_refuse_tries_slowly_and_says_so_once(autojump_clock, caplog):
+    """As a machine that returns with an empty disk: it has nothing against the others."""
+    net, addresses = MemoryNetwork(), [A, B, Address("c", 1)]
+    parties = [Party("n0", "another"), Party("n1"), Party("n2")]
+
+    def agrees(addr, hello):
+        assert net.connections < 50
+
+    parties[0].check_hello = agrees
+    async with trio.open_nursery() as nursery:
+        for number, address in enumerate(addresses):
+            transport = PeerTransport(net.host(address.host), random.Random(number), address)
+            transport.register("g", parties[number])
+            transport.set_peers("g", addresses)
+            await nursery.start(transport.run)
+        await trio.sleep(20)
+        nursery.cancel_scope.cancel()
+    assert net.connections > 10
+    assert sum("cluster differs" in r.message for r in caplog.records) == 4  # both ends of two links
+
+
 async def test_a_group_that_starts_later_joins_the_present_connection(autojump_clock: MockClock) -> None:
     async with pair(g1=(Party("n0"), Party("n1"))) as both:
         late = (Party("n0"), Party("n1"))
