@@ -478,8 +478,8 @@ class Nemesis:
             if health is Health.DAMAGED and replica.replicator._turns.trust.parted:
                 with trio.move_on_after(2.0), suppress(ReplicatorError):
                     await replica.replicator.trust_log(accept_loss=True)
-            elif health is Health.OK and replica.replicator.serves_reads:
-                return
+            elif health is Health.OK and replica.replicator.serves_reads and replica.replicator._turns.proof.given:
+                return  # without a leader it serves unproven, and may yet stand aside
 
     # -- leadership -----------------------------------------------------------------------------------------------
 
