@@ -25,6 +25,7 @@ One task appends and truncates; any number of tasks read.
 
 from __future__ import annotations
 
+import errno
 import logging
 from bisect import bisect_right
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -300,14 +301,7 @@ class CommitLog:
             generation, first = self.generation, self.first_index
             segment = self._segment_of(index)
             start = segment.start_of(index)
-            limit = start + min(max_bytes, ENTRY_MAX_BYTES)
-            if segment.end <= limit:
-                end_index = segment.last_index + 1
-            else:  # the entry that begins last within the limit is the first one that does not end within it
-                end_index = max(segment.base_index + bisect_right(segment.offsets, limit) - 1, index + 1)
-            size = segment.end_of(end_index - 1) - start
-            if size > ENTRY_MAX_BYTES:
-                size = HEADER_BYTES  # a filler: its gap is not worth reading
+            end_index, size = _span_of(segment, index, max_bytes)
             try:
                 file = await self._files.reader(segment.base_position)
                 data = await file.pread(HEADER_BLOCK_BYTES + start, size)
@@ -857,7 +851,15 @@ class CommitLog:
         if found.cut:
             await self._cut_file(self._segments[-1])
         if found.verdict is not LogVerdict.NORMAL and self._segments:
-            await self._write_tail_again()
+            try:
+                await self._write_tail_again()
+            except EntryDamaged as error:
+                anew = await recover(self._fs, self.marks.values, machine_stayed_up=self.machine_stayed_up)
+                if anew.last.index >= found.last.index:
+                    raise OSError(errno.EIO, f"the disk gives other bytes each time: {error}") from error
+                anew.cut |= found.cut
+                await self._adopt(anew)
+                return
         if self.formed and not self._lineage_marked:
             await self.marks.put(lineage=self.lineage, segment_bytes=self.segment_bytes)
             self._lineage_marked = True
@@ -883,20 +885,25 @@ class CommitLog:
             await file.aclose()
 
     async def _write_tail_again(self) -> None:
-        """Make what was read durable: after a failed sync the page cache shows bytes that the disk does not have."""
-        floor = self.marks.values.floor.end
+        """Make what was read durable: after a failed sync the page cache shows bytes that the disk does not have.
+
+        It may drop them at any time, so what is written is checked once more. Raises `EntryDamaged`.
+        """
+        floor = self.marks.values.floor
         for segment in self._segments:
-            if segment.end_position <= floor and segment is not self._segments[-1]:
+            if segment.end_position <= floor.end and segment is not self._segments[-1]:
                 continue
             file = await self._fs.open(segment.path)
             try:
-                at = max(floor - segment.base_position, 0)
+                index = max(floor.index + 1, segment.base_index)
                 await file.write(0, [segment.header.block()], sync=False)
-                while at < segment.end:
-                    size = min(REWRITE_BYTES, segment.end - at)
+                while index <= segment.last_index:
+                    at, (end_index, size) = segment.start_of(index), _span_of(segment, index, REWRITE_BYTES)
                     data = await file.pread(HEADER_BLOCK_BYTES + at, size)
+                    for each in range(index, end_index):
+                        _entry_of(segment, each, data, at)
                     await file.write(HEADER_BLOCK_BYTES + at, [data], sync=False)
-                    at += size
+                    index = end_index
                 await file.sync()
             finally:
                 await file.aclose()
@@ -945,6 +952,18 @@ async def open_commit_log(
         with trio.CancelScope(shield=True):
             await self._files.aclose()
             await marks.aclose()
+
+
+def _span_of(segment: Segment, index: int, max_bytes: int) -> tuple[int, int]:
+    """Whole entries from `index` on, at least one: the index after them, and how many bytes are to be read."""
+    start = segment.start_of(index)
+    limit = start + min(max_bytes, ENTRY_MAX_BYTES)
+    if segment.end <= limit:
+        end_index = segment.last_index + 1
+    else:  # the entry that begins last within the limit is the first one that does not end within it
+        end_index = max(segment.base_index + bisect_right(segment.offsets, limit) - 1, index + 1)
+    size = segment.end_of(end_index - 1) - start
+    return end_index, size if size <= ENTRY_MAX_BYTES else HEADER_BYTES  # a filler: its gap is not worth reading
 
 
 def _entry_of(segment: Segment, index: int, data: bytes, start: int) -> Entry:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -227,6 +228,31 @@ async def test_a_failed_sync_is_the_end_of_the_open_log() -> None:
         fs.crash(keep=0.0)
     async with open_commit_log(fs) as log:
         assert log.last.index == 8
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("moment", range(3))
+async def test_what_the_cache_drops_during_recovery_does_not_count_as_durable(moment, monkeypatch):
+    fs = memory()
+    async with open_commit_log(fs) as log:
+        entries = await fill(log, 5)
+        fs.fail("sync", "commitlog/*", times=1)
+        with pytest.raises(OSError, match="injected"):
+            await log.append(chain(log.last, 3))
+    opened, real = itertools.count(), fs.open
+
+    async def open_file(path, **how):
+        if path.endswith("commitlog/" + "0" * 20) and next(opened) == moment:
+            fs.evict()
+        return await real(path, **how)
+
+    monkeypatch.setattr(fs, "open", open_file)
+    async with open_commit_log(fs, clean_on_exit=False) as log:
+        assert (log.verdict, log.durable) == (LogVerdict.CRASH, entries[-1].id)
+        entries += await fill(log, 2)
+        fs.crash(keep=0.0)
+    async with open_commit_log(fs) as log:
+        assert data(await whole(log)) == data(entries)
 
 
 @pytest.mark.trio
