@@ -114,6 +114,7 @@ async def _run(loaded: Sequence[Loaded], seed: str, surround: Surround) -> None:
 
             nursery.start_soon(stop_on_signal)
             configs = [one.config for one in loaded]
+            quiet_collector()  # the modules now, while no peer waits for this node; what the stores load, below
             async with open_broker(configs, env) as broker:
                 quiet_collector()
                 _say_ready(broker)
