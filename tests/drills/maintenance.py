@@ -7,6 +7,7 @@ its retries.
 
 from __future__ import annotations
 
+import gc
 import json
 import shutil
 import sys
@@ -187,10 +188,12 @@ async def open_site(cluster: LocalCluster, verdicts: list[Verdict]) -> AsyncIter
                 nursery.start_soon(_probe, prober, site.pauses[group], stop)
             await trio.sleep(0.5)
             site.longest_ms()
+            gc.freeze()  # a walk through all that pytest has loaded stops the probes for longer than a hand-over
             try:
                 yield site
                 await trio.sleep(0.3)
             finally:
+                gc.unfreeze()
                 stop.set()
         left = [node for node in cluster.nodes if node not in site.gone]
         verdicts.append(await read_and_judge(client, cluster, queues, site.history, left))
