@@ -330,7 +330,7 @@ class HandOver:
             return
         self._next_balance = now + BALANCE_S
         target = self._balance.target(group.core, now)
-        if target:
+        if target and group.members.connected(target):  # one that has just stopped still looks steady
             self._balance.tried(now)
             log.info("handing over to the preferred leader", extra={"group": self._name, "target": target})
             nursery.start_soon(self._try, group, target, hint)

@@ -11,6 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from broker.replication import member_changes
 from broker.replication.base import EntryFate, Health, NotLeader, Role, TransferFailed
 from raft.core import RaftCore
 from raft.core.types import Refused
@@ -436,6 +437,22 @@ async def test_leadership_comes_to_the_preferred_replica_in_the_end(autojump_clo
         assert moved.source.flushed == 1
         await trio.sleep(120)
         assert c.leader("g") is preferred
+
+
+async def test_a_preferred_replica_that_has_just_gone_is_not_asked_to_lead(autojump_clock, monkeypatch):
+    monkeypatch.setattr(member_changes, "BALANCE_S", 0)
+    monkeypatch.setattr(member_changes, "JITTER_S", 0)
+    async with cluster() as c:
+        first = (await c.ready("g")).replicator
+        await first.transfer(next(name for name in c.names if name not in ("n0", first.node_id)))
+        leader = await c.ready("g", besides=first.node_id)
+        await trio.sleep(5)
+        await c.machines["n0"].kill()
+        await trio.sleep(0.01)
+        monkeypatch.setattr(member_changes, "STEADY_MS", 1_000)  # its time has come
+        for _ in range(100):
+            await trio.sleep(0.01)
+            assert leader.replicator.admitting
 
 
 async def test_a_store_that_lost_its_log_joins_again_as_suspect_only(autojump_clock: MockClock) -> None:
