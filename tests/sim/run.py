@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, contextmanager
@@ -331,6 +332,8 @@ def _logs_into(trace: Trace, oracle: Oracle) -> Iterator[None]:
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     handler = _IntoTrace(trace, oracle)
+    thread = threading.get_ident()
+    handler.addFilter(lambda _: threading.get_ident() == thread)  # a shared client of an earlier test may log, too
     root.handlers[:] = [handler]
     root.setLevel(logging.INFO)
     try:
