@@ -124,13 +124,13 @@ class History:
     """How often a value reached a consumer of the drill."""
     slowest_send_s: float = 0.0
     client_errors: int = 0
-    first_errors: list[str] = field(default_factory=list)
     short: int = 0
     """Sends that a master stored without the slaves it should have waited for."""
     acked_at: dict[Value, float] = field(default_factory=dict)
     """When the acknowledgement came (`trio.current_time()`)."""
     blows_at: list[float] = field(default_factory=list)
     """When each round struck."""
+    first_errors: list[str] = field(default_factory=list)
 
     def note_error(self, call: str, error: TrimqError) -> None:
         """Count a call that failed, and keep the words of the first few."""
