@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -24,6 +25,7 @@ from broker.metadata.ops import ACCOUNTS_LEVEL, Op
 from broker.replication.base import Busy, NotLeader
 from broker.server.dispatcher import Route
 from broker.server.request import Refused, Request
+from broker.store.fs import offload
 from trimq.typed_text import decode
 from trimq.wire.body.account import AclInfo, AuditLine, PolicyEntry, PolicyInfo, SecretInfo, UserInfo
 from trimq.wire.body.base import encode_body
@@ -299,7 +301,7 @@ class AccountAdmin(Feature):
             log.info("accounts are in the log: `trimq account import FILE` takes changes over", extra={"file": path})
             return {}
         try:
-            found = await trio.to_thread.run_sync(read_plain_files, Path(path), self._clock.wall_ms())
+            found = await offload(self._store.fs, partial(read_plain_files, Path(path), self._clock.wall_ms()))
         except (OSError, ValueError) as error:
             log.error("no account is taken over", extra={"error": str(error)})
             return {}
