@@ -14,6 +14,9 @@ from libc.string cimport memchr, memcmp, memcpy, memset
 
 import array
 
+cdef extern from * nogil:
+    void __builtin_prefetch(const void* at)
+
 cdef enum:
     FIXED = 88          # up to and including the body length
     LEAST = 91          # no body, topic or properties
@@ -25,27 +28,36 @@ cdef array.array _u32 = array.array("I")
 cdef array.array _i64 = array.array("q")
 cdef array.array _u64 = array.array("Q")
 
-cdef uint32_t[256] _crc
+cdef uint32_t[8][256] _crc     # of a byte that so many zeros follow
 
 
 cdef void _make_crc() noexcept nogil:
     cdef uint32_t at, value
-    cdef int bit
+    cdef int zeros, bit
     for at in range(256):
         value = at
-        for bit in range(8):
-            value = value >> 1 ^ <uint32_t>0xEDB88320 if value & 1 else value >> 1
-        _crc[at] = value
+        for zeros in range(8):
+            for bit in range(8):
+                value = value >> 1 ^ <uint32_t>0xEDB88320 if value & 1 else value >> 1
+            _crc[zeros][at] = value
 
 
 _make_crc()
 
 
 cdef inline uint32_t _crc32(const uint8_t* data, Py_ssize_t size, uint32_t seed) noexcept nogil:
+    """Eight bytes a step ("slicing by 8"), then the rest."""
     cdef uint32_t value = ~seed
+    cdef uint64_t carried
     cdef Py_ssize_t at
+    while size >= 8:
+        carried, value = value, 0
+        for at in range(8):
+            value ^= _crc[7 - at][(carried >> 8 * at ^ data[at]) & 0xFF]
+        data += 8
+        size -= 8
     for at in range(size):
-        value = (value >> 8) ^ _crc[(value ^ data[at]) & 0xFF]
+        value = (value >> 8) ^ _crc[0][(value ^ data[at]) & 0xFF]
     return ~value
 
 
@@ -440,10 +452,14 @@ cdef class IdTable:
         for number in range(self.count):
             self._slot(self.keys.data.as_ulonglongs[number])[0] = <uint32_t>number + 1
 
+    cdef inline uint64_t _home(self, uint64_t key) noexcept:
+        """The slot at which the search for a key begins."""
+        return key * _SPREAD >> 64 - self.bits
+
     cdef inline uint32_t* _slot(self, uint64_t key) noexcept:
         """The one that has the key, else the free one that would."""
         cdef uint32_t* slots = <uint32_t*>self.slots.data.as_voidptr
-        cdef uint64_t at = key * _SPREAD >> 64 - self.bits
+        cdef uint64_t at = self._home(key)
         while slots[at] and self.keys.data.as_ulonglongs[slots[at] - 1] != key:
             at = at + 1 & (<uint64_t>1 << self.bits) - 1
         return slots + at
@@ -482,7 +498,8 @@ cdef class IdTable:
         cdef list topics = found.topics, uniques = found.uniques
         cdef array.array reconsumes = found.reconsumes, positions = found.positions
         cdef Py_ssize_t number, count = len(topics)
-        cdef uint64_t key = 0
+        cdef uint64_t key = 0, waiting = 0
+        cdef Py_ssize_t before = -1
         if not len(uniques) == len(reconsumes) == len(positions) == covered.shape[0] == count:
             raise ValueError("columns of unequal length")
         if reconsumes.typecode != "i" or positions.typecode != "q":
@@ -493,4 +510,10 @@ cdef class IdTable:
                 continue
             if not id_key(topics[number], unique, reconsumes.data.as_ints[number], &key):
                 key = key_of(topics[number], unique, reconsumes.data.as_ints[number])
-            self._enter(key, positions.data.as_longlongs[number])
+            # Its slot comes from memory while the next key is computed.
+            __builtin_prefetch(self.slots.data.as_uints + self._home(key))
+            if before >= 0:
+                self._enter(waiting, positions.data.as_longlongs[before])
+            waiting, before = key, number
+        if before >= 0:
+            self._enter(waiting, positions.data.as_longlongs[before])
