@@ -256,6 +256,10 @@ def _choose(
 
     Records of one entry only: between entries lies a header, so neighbours never span two.
     """
+    if wanted is None and 0 < (count := len(words) // UNIT_WORDS) <= max_count:
+        total = sum(words[1::UNIT_WORDS])
+        if total <= max_bytes and words[0] + total == words[-UNIT_WORDS] + words[1 - UNIT_WORDS]:
+            return offset + count, count, [(words[0], total)]  # positions ascend: nothing lies between them
     ranges: list[tuple[int, int]] = []
     start = end = count = total = 0
     at = 0
