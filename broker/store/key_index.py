@@ -19,7 +19,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from broker.store.errors import StoreRefused
 from broker.store.fs import FileSystem, offload, unpack_column, write_whole

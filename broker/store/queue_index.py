@@ -30,7 +30,8 @@ from functools import partial
 from itertools import accumulate
 from operator import attrgetter
 from typing import Final, NamedTuple
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from broker.store.errors import StoreBroken, StoreError, StoreRefused
 from broker.store.fs import FileSystem, offload, pack_column, read_whole, unpack_column, write_whole

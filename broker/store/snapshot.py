@@ -12,7 +12,8 @@ import struct
 from array import array
 from dataclasses import dataclass
 from typing import Final
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 from broker.store.entry import EntryId
 from broker.store.errors import StoreRefused

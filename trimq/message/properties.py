@@ -9,6 +9,7 @@ Hot paths work on the bytes as they are stored: `get` finds one property without
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Final
 
 from trimq.errors import BadRequest
@@ -177,14 +178,17 @@ def append(raw: bytes, name: bytes, value: bytes) -> bytes:
 
 def without(raw: bytes, *names: bytes) -> bytes:
     """The string without these properties; everything else stays as it is."""
-    heads = tuple(name + b"\x01" for name in names)
-    if not any(head in raw for head in heads):
-        return raw
+    heads = _heads(names)
     items = raw.split(b"\x02")
-    if not any(item.startswith(heads) for item in items):
-        return raw  # a value has the name in it
-    kept = [item for item in items if item and not item.startswith(heads)]
-    return b"\x02".join((*kept, b"")) if kept else b""
+    kept = [item for item in items if not item.startswith(heads)]
+    if len(kept) == len(items):
+        return raw
+    return b"".join([item + b"\x02" for item in kept if item])
+
+
+@lru_cache(maxsize=256)
+def _heads(names: tuple[bytes, ...]) -> tuple[bytes, ...]:
+    return tuple(name + b"\x01" for name in names)
 
 
 def keys_of(raw: bytes) -> list[bytes]:

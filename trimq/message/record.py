@@ -26,9 +26,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from struct import Struct as Layout
 from typing import Final
-from zlib import crc32
 
 import msgspec
+from zlib_ng.zlib_ng import crc32
 
 from trimq.errors import BadRequest, RecordError
 from trimq.message.sysflag import BORN_HOST_V6, HOST_MASK, STORE_HOST_V6
