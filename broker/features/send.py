@@ -318,7 +318,7 @@ def _note_expiry(intake: Intake, head: PutMessage, raw: bytes) -> None:
 def _may_wait(raw: bytes) -> bool:
     """Whether a careful look is needed: these properties, or one in this whole batch, may ask for a delay or a half
     message."""
-    return b"DELAY" in raw or b"TRAN_MSG" in raw or b"TIMER_" in raw or b"__STARTDELIVERTIME" in raw
+    return any(map(raw.__contains__, properties.SPECIAL))
 
 
 def asks_to_wait(raw: bytes) -> bool:

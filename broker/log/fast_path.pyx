@@ -19,7 +19,7 @@ from trimq.message._fast cimport _decimal, _put4, _put8, _u4, id_key, unescape
 
 from zlib_ng.zlib_ng import crc32
 
-from trimq.message.properties import MARKS
+from trimq.message.properties import MARKS, SPECIAL
 from trimq.message.sysflag import MULTI_TAGS
 
 cdef extern from "string.h" nogil:
@@ -35,6 +35,7 @@ cdef enum:
     ID_DIGITS = 32
     OWN_ID = 42             # UNIQ_KEY, two separators, the id
     STAMP_MAX = 600
+    WORDS_MAX = 32          # of a table of property names
     ONEWAY = 2
     CODE = 310
 
@@ -181,13 +182,18 @@ cdef Py_ssize_t _unescaped(const Value* value, uint8_t* to) noexcept nogil:
     return end - to if end != NULL else -1
 
 
-cdef tuple _names = tuple([mark + b"\x01" for mark in MARKS])  # pointed to
-cdef Slice[32] _marks
-cdef Py_ssize_t _marks_count = len(_names)
-cdef Py_ssize_t _mark
-for _mark in range(_marks_count):
-    _marks[_mark].at = <const uint8_t*>PyBytes_AS_STRING(_names[_mark])
-    _marks[_mark].size = PyBytes_GET_SIZE(_names[_mark])
+cdef Py_ssize_t _point_to(tuple words, Slice* slices) except -1:
+    """Returns how many there are. The caller keeps `words`."""
+    if len(words) > WORDS_MAX:
+        raise ValueError("too many property names")
+    for number, word in enumerate(words):
+        slices[number].at, slices[number].size = <const uint8_t*>PyBytes_AS_STRING(word), PyBytes_GET_SIZE(word)
+    return len(words)
+
+
+cdef tuple _names = tuple([mark + b"\x01" for mark in MARKS])
+cdef Slice[WORDS_MAX] _marks, _specials
+cdef Py_ssize_t _marks_count = _point_to(_names, _marks), _specials_count = _point_to(SPECIAL, _specials)
 
 
 cdef bint _marked(const uint8_t* raw, Py_ssize_t size) noexcept nogil:
@@ -209,13 +215,11 @@ cdef bint _marked(const uint8_t* raw, Py_ssize_t size) noexcept nogil:
 
 cdef bint _special(const uint8_t* raw, Py_ssize_t size) noexcept nogil:
     """Whether the properties may say that this is no ordinary message."""
-    return (
-        _marked(raw, size)
-        or memmem(raw, size, b"TRAN_MSG", 8) != NULL
-        or memmem(raw, size, b"DELAY", 5) != NULL
-        or memmem(raw, size, b"TIMER_", 6) != NULL
-        or memmem(raw, size, b"__STARTDELIVERTIME", 18) != NULL
-    )
+    cdef Py_ssize_t each
+    for each in range(_specials_count):
+        if memmem(raw, size, _specials[each].at, _specials[each].size) != NULL:
+            return True
+    return _marked(raw, size)
 
 
 # -- messages and their records ---------------------------------------------------------------------------------------
@@ -239,7 +243,7 @@ cdef void _find_unique(Text* text, bint numbered, Py_ssize_t stamp_size) noexcep
         raw = stop + 1
     text.needs_id = not numbered and not text.unique_size
     text.added = stamp_size + (OWN_ID if text.needs_id else 0)
-    if text.added and text.properties_size and end[-1] != 2:
+    if text.added and text.properties_size and (end - 1)[0] != 2:
         text.added += 1
 
 

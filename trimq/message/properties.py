@@ -42,6 +42,7 @@ __all__ = [
     "RESERVED",
     "RETRY_TOPIC",
     "SHARDING_KEY",
+    "SPECIAL",
     "STAMPS",
     "TAGS",
     "TRACE_ON",
@@ -119,6 +120,8 @@ MARKS: Final = (
 they are dropped, since they are not true of the new one."""
 DELAYS: Final = (b"DELAY", b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS", b"__STARTDELIVERTIME")
 """By which a message asks to be delivered later. What was delivered asks no more."""
+SPECIAL: Final = (b"DELAY", b"TRAN_MSG", b"TIMER_", b"__STARTDELIVERTIME")
+"""One of these stands in the properties of every message that is delayed, transactional or has a time to live."""
 
 MAX_BYTES: Final = 32767
 """The longest property string a record can hold."""
