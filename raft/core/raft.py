@@ -111,6 +111,7 @@ from raft.core.writes import WriteQueue
 
 __all__ = ["TRUST_TERMS", "RaftCore"]
 _DENIALS_MAX = 3
+_PROMISES = (VoteRequest, VoteReply, AppendReply)
 _HAND_OVER_PAUSE_MS = 60_000
 """At most one hand-over because of a slow disk in this time: a cluster that is slow everywhere must not flap.
 
@@ -356,6 +357,7 @@ class RaftCore:
                 self._stand_aside()
                 self.health = Health.IMPAIRED
                 self.writes.abandon()
+                self._out = [each for each in self._out if type(each) not in _PROMISES]  # S19: also of this turn
 
     def _stand_aside(self) -> None:
         if self.role == Role.LEADER:

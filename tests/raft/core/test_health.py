@@ -70,6 +70,17 @@ def test_an_impaired_replica_says_nothing_but_knows_who_leads() -> None:
     assert leader.core.commit == leader.core.last.index
 
 
+def test_a_vote_stays_home_when_the_disk_fails_in_the_turn_that_released_it() -> None:
+    cluster, _ = running()
+    core, now_ms = cluster["b"].core, cluster["b"].now_ms
+    core.step(VoteRequest(core.term + 1, "c", "b", core.last, 1, False, transfer=True), now_ms)
+    (write,) = core.ready().appends
+    core.append_done(write.seq, now_ms)
+    core.storage_failed(StorageFault.FAILED, now_ms)
+    assert core.vote == "c"
+    assert core.ready().send == []
+
+
 def test_a_full_leader_hands_over_and_a_full_follower_still_votes_and_answers_beats() -> None:
     cluster, leader = running()
     fault(leader, StorageFault.FULL)
