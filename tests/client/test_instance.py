@@ -5,9 +5,9 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from tests.client.scripted import NAMESRV, Cluster, client_of, run
+from tests.client.scripted import NAMESRV, Cluster, client_of, reply, run
 from trimq.errors import Disconnected, NoRoute
-from trimq.wire.codes import RequestCode
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command, encode
 
 
@@ -92,6 +92,28 @@ def test_calls_go_on_at_another_replica_when_the_leader_is_gone() -> None:
             began = anyio.current_time()
             assert (await mq.instance.call("a", command)).code == 0
             assert anyio.current_time() - began < 0.5
+
+    run("trio", body)
+
+
+@pytest.mark.parametrize(("ext", "code", "asked"), [({"leaderTerm": "1"}, 0, 2), ({}, 1, 1)])
+def test_a_call_is_repeated_when_its_leader_was_lost_but_not_when_it_failed(ext, code, asked) -> None:
+    async def body() -> None:
+        cluster = Cluster({"a": 3}, topics={"t": 1})
+        usual, seen = cluster.answer, []
+
+        def answer(server, command):
+            if command.code == RequestCode.GET_MAX_OFFSET:
+                seen.append(command)
+                if len(seen) == 1:
+                    return reply(command, ResponseCode.SYSTEM_ERROR, ext=ext)
+            return usual(server, command)
+
+        cluster.answer = answer
+        async with client_of(cluster) as mq:
+            await mq.instance.routes.route("t")
+            assert (await mq.instance.call("a", Command(code=RequestCode.GET_MAX_OFFSET))).code == code
+        assert len(seen) == asked
 
     run("trio", body)
 

@@ -232,7 +232,7 @@ class Instance:
     # Calls
 
     async def call(self, group: str, command: Command, *, deadline: float | None = None) -> Command:
-        """Ask a group's leader, wherever it is by now; returns its answer unless that is "not now".
+        """Ask a group's leader, wherever it is by now; returns its answer unless that is "not now" or "unknown".
 
         For calls that may be repeated. Raises `Disconnected`, `NoRoute` or `Busy` at the deadline, whichever was the
         last reason.
@@ -260,7 +260,8 @@ class Instance:
                         last = Disconnected(f"{addr} did not answer within {ATTEMPT_S:g} s")
                         continue
                     news = self.note_leader(view, answer)
-                    if answer.code not in NOT_NOW:
+                    unknown = answer.code == ResponseCode.SYSTEM_ERROR and "leaderTerm" in answer.ext
+                    if answer.code not in NOT_NOW and not unknown:
                         return answer
                     last = refusal(answer, addr)
                     if not news:
