@@ -30,6 +30,7 @@ from namesrv.route_info import (
     PERM_WRITE,
     BrokerGroup,
     DataVersion,
+    MissingGroup,
     Registration,
     Route,
     RouteTable,
@@ -55,6 +56,7 @@ from trimq.wire.codes import RequestCode, ResponseCode, code_name
 from trimq.wire.command import Command, response_to
 from trimq.wire.headers.base import I64, Header
 from trimq.wire.headers.route import (
+    ClusterInfoHeader,
     DeleteKVHeader,
     GetKVHeader,
     GetKVListHeader,
@@ -116,7 +118,7 @@ class MemberGroupHeader(Header, frozen=True, kw_only=True):
 
 
 class BrokerNameHeader(Header, frozen=True, kw_only=True):
-    """Codes 205 and 327."""
+    """Codes 205, 327 and 9035."""
 
     broker_name: str
 
@@ -212,14 +214,15 @@ def _as_plain(data: TopicRouteData, topics: Mapping[str, int]) -> TopicRouteData
     return TopicRouteData(brokerDatas=[*brokers, *data.brokerDatas], queueDatas=queues)
 
 
-def cluster_info(groups: Iterable[BrokerGroup]) -> bytes:
+def cluster_info(groups: Iterable[BrokerGroup], missing: Iterable[MissingGroup] = ()) -> bytes:
     """The answer to 106."""
     brokers: dict[str, BrokerData] = {}
     clusters: dict[str, list[str]] = {}
     for group in groups:
         brokers[group.name] = _group(group)
         clusters.setdefault(group.cluster, []).append(group.name)
-    return ClusterInfo(brokerAddrTable=brokers, clusterAddrTable=clusters).to_json()
+    gone = [BrokerData(brokerAddrs=dict(each.addrs), brokerName=each.name, cluster=each.cluster) for each in missing]
+    return ClusterInfo(brokerAddrTable=brokers, clusterAddrTable=clusters, missingGroups=gone or UNSET).to_json()
 
 
 def member_group(cluster: str, name: str, group: BrokerGroup | None) -> bytes:
@@ -453,7 +456,9 @@ class Processor:
         return response_to(request.command, ResponseCode.SUCCESS, body=body)
 
     def cluster_info(self, request: Request) -> bytes:
-        return response_to(request.command, ResponseCode.SUCCESS, body=cluster_info(self.table.groups()))
+        header = ClusterInfoHeader.from_ext(request.command.ext)
+        missing = self.table.missing(header.topic) if header.missing else ()
+        return response_to(request.command, ResponseCode.SUCCESS, body=cluster_info(self.table.groups(), missing))
 
     def all_topics(self, request: Request) -> bytes:
         if not self.config.enable_all_topic_list:
@@ -500,6 +505,12 @@ class Processor:
         if self.table.group(name) is None:
             raise ProtocolError(f"nothing was changed: broker {name[:80]!r} is not registered here")
         return name
+
+    def forget_group(self, request: Request) -> bytes:
+        name = BrokerNameHeader.from_ext(request.command.ext).broker_name
+        if self.table.forget(name):
+            log.info("missing group forgotten", extra={"broker": name, "peer": request.peer})
+        return response_to(request.command, ResponseCode.SUCCESS)
 
     def wipe_write_permission(self, request: Request) -> bytes:
         name = self._known_broker(request)
@@ -577,6 +588,7 @@ _LOCAL_ONLY = frozenset(
         RequestCode.WIPE_WRITE_PERM_OF_BROKER,
         RequestCode.ADD_WRITE_PERM_OF_BROKER,
         RequestCode.DELETE_TOPIC_IN_NAMESRV,
+        RequestCode.FORGET_GROUP,
     }
 )
 """Until there are accounts: to operators at this machine (and see `register_topic`)."""
@@ -615,4 +627,5 @@ _HANDLERS: dict[int, Callable[[Processor, Request], Answer]] = {
     RequestCode.QUERY_DATA_VERSION: Processor.query_data_version,
     RequestCode.GET_BROKER_MEMBER_GROUP: Processor.member_group,
     RequestCode.BROKER_HEARTBEAT: Processor.heartbeat,
+    RequestCode.FORGET_GROUP: Processor.forget_group,
 }

@@ -17,6 +17,8 @@ The rules, beyond plain tables:
 - Topic data is taken from **id 0 only**, and only when its data version differs from the one held. A topic missing from
   a table leaves only when the sender says that the table is whole (`full`), since RocketMQ 5's brokers also send
   partial ones; else topics go by `delete_topic`, by `put_topic` without queues, or with their last broker.
+- A group whose last replica leaves disappears from the routes but is remembered as **missing**, so that tools do not
+  mistake the remaining groups for the whole cluster. A drained group that shuts down cleanly is not remembered.
 
 Queries change nothing; `generation` moves with every change, so answers may be cached under it.
 Source: RocketMQ's RouteInfoManager (tables, 120 s, connection close, stateVersion guard of 5.x).
@@ -38,6 +40,7 @@ __all__ = [
     "HEARTBEAT_LIMIT_S",
     "BrokerGroup",
     "DataVersion",
+    "MissingGroup",
     "Registered",
     "Registration",
     "Replica",
@@ -62,6 +65,7 @@ GROUPS_MAX = 10_000
 REPLICAS_MAX = 64
 """Addresses under one broker name."""
 TOPICS_MAX = 500_000
+MISSING_MAX = 256
 
 
 class TableFull(Exception):
@@ -152,6 +156,18 @@ class BrokerGroup:
 
 
 @dataclass(frozen=True, slots=True)
+class MissingGroup:
+    """A broker group whose last replica has left."""
+
+    name: str
+    cluster: str
+    addrs: Mapping[int, str]
+    """The last replica, by broker id."""
+    topics: frozenset[str]
+    """Empty if no leader of the group ever registered here."""
+
+
+@dataclass(frozen=True, slots=True)
 class Registered:
     """The answer to a registration."""
 
@@ -179,6 +195,7 @@ class RouteTable:
         self._groups: dict[str, BrokerGroup] = {}
         self._topics: dict[str, dict[str, TopicQueues]] = {}
         """topic -> broker name -> queues"""
+        self._missing: dict[str, MissingGroup] = {}
         self.generation = 0
         """Moves whenever an answer may change."""
 
@@ -199,6 +216,7 @@ class RouteTable:
         if reg.broker_id == LEADER_ID:
             group.leader_version = max(group.leader_version, reg.version.stateVersion)
             self._take_topics(group, reg)
+            self.forget(group.name)
             return Registered(True)
         leader = group.replicas.get(LEADER_ID)
         return Registered(True, "", leader.addr, leader.ha_addr) if leader else Registered(True)
@@ -260,7 +278,10 @@ class RouteTable:
         replica = group.find(addr) if group else None
         if group is None or replica is None:
             return False
+        own_topic = self._topics.get(broker_name, {}).get(broker_name)
         self._remove(group, replica)
+        if own_topic is not None and not own_topic.perm & PERM_WRITE:  # draining makes it read-only
+            self.forget(broker_name)
         return True
 
     def refresh(
@@ -286,6 +307,10 @@ class RouteTable:
         return self._remove_where(lambda replica: replica.expires_at() <= now)
 
     # -- what administrators change ------------------------------------------------------------------------------
+
+    def forget(self, broker_name: str) -> bool:
+        """Stop reporting a group as missing; False if it was not."""
+        return self._missing.pop(broker_name, None) is not None
 
     def delete_topic(self, topic: str, cluster: str = "") -> bool:
         """Forget a topic, in one cluster or everywhere; False when it was unknown."""
@@ -355,6 +380,13 @@ class RouteTable:
         """All broker groups, by name."""
         return [self._groups[name] for name in sorted(self._groups)]
 
+    def missing(self, topic: str = "") -> list[MissingGroup]:
+        """Groups without a registered replica, by name; or those that the route of `topic` may lack."""
+        found = [group for _, group in sorted(self._missing.items())]
+        if topic:
+            return [group for group in found if topic in group.topics or not group.topics]
+        return [group for group in found if group.name not in self._groups]
+
     def group(self, broker_name: str) -> BrokerGroup | None:
         return self._groups.get(broker_name)
 
@@ -392,8 +424,18 @@ class RouteTable:
             group.topics_version = None
         if not group.replicas:
             del self._groups[group.name]
-            for topic in self._topics_of(group.name):
+            topics = frozenset(self._topics_of(group.name))
+            for topic in topics:
                 self._drop_topic(topic, group.name)
+            addrs = {replica.broker_id: replica.addr}
+            self._missing.setdefault(group.name, MissingGroup(group.name, group.cluster, addrs, topics))
+            self._limit_missing()
+
+    def _limit_missing(self) -> None:
+        """Drop the oldest records, so that they take no more memory than the live tables may."""
+        topics = sum(len(group.topics) for group in self._missing.values())
+        while len(self._missing) > MISSING_MAX or topics > TOPICS_MAX:
+            topics -= len(self._missing.pop(next(iter(self._missing))).topics)
 
     def _topics_of(self, broker_name: str) -> list[str]:
         return [topic for topic, by_broker in self._topics.items() if broker_name in by_broker]

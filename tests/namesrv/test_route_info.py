@@ -262,3 +262,39 @@ def test_limits_are_errors_and_leave_the_table_as_it_was(monkeypatch: pytest.Mon
         table.put_topic("V", [("broker-a", QUEUES)])
     assert addrs(table) == {0: "h1:1", 1: "h2:1"}
     assert table.topics() == ["T", "U"]
+
+
+def missing(table: RouteTable, topic: str = "") -> list[str]:
+    return [group.name for group in table.missing(topic)]
+
+
+def test_a_group_is_missing_from_its_last_replica_leaving_until_it_returns() -> None:
+    table = told(RouteTable(), reg("h1:1", 0), reg("h2:1", 1))
+    table.connection_closed(1)
+    assert missing(table) == []
+    table.unregister("broker-a", "h2:1")
+    assert (missing(table), missing(table, "T"), missing(table, "other")) == (["broker-a"], ["broker-a"], [])
+    assert table.route("T") is None
+    told(table, reg("h2:1", 1))
+    assert (missing(table), missing(table, "T")) == ([], ["broker-a"]), "only a leader restores the routes"
+    told(table, reg("h1:1", 0))
+    assert missing(table, "T") == []
+
+
+def test_a_drained_group_is_missing_only_if_it_crashed() -> None:
+    drained = reg(topics={"broker-a": TopicQueues(1, 1, 4)})
+    table = told(RouteTable(), drained)
+    table.unregister("broker-a", "h1:1")
+    assert missing(table) == []
+    told(table, drained).connection_closed(1)
+    assert missing(table) == ["broker-a"]
+    assert table.forget("broker-a")
+    assert missing(table) == []
+
+
+def test_only_the_newest_missing_groups_are_kept() -> None:
+    table = RouteTable()
+    names = [f"g{number:04}" for number in range(route_info.MISSING_MAX + 3)]
+    for name in names:
+        told(table, reg(name=name)).connection_closed(1)
+    assert missing(table) == names[3:]

@@ -188,6 +188,8 @@ class RequestCode(IntEnum):
     """trimq extension: what would be lost with a replica group."""
     REMOVE_GROUP = 9034
     """trimq extension: a process closes its replica of a drained group."""
+    FORGET_GROUP = 9035
+    """To a name server: stop reporting a replica group as missing."""
     PUT_SCHEDULE = 9050
     """Have a message sent again and again."""
     DELETE_SCHEDULE = 9051

@@ -107,6 +107,13 @@ class ClusterInfo(Body, frozen=True, kw_only=True):
     brokerAddrTable: dict[str, BrokerData] = {}
     clusterAddrTable: dict[str, list[str]] = {}
     """Cluster to broker names."""
+    missingGroups: Optional[list[BrokerData]] = UNSET
+    """trimq extension, sent on request: replica groups that were registered and have no replica left."""
+
+    @property
+    def missing(self) -> dict[str, BrokerData]:
+        """`missingGroups` by name."""
+        return {group.brokerName: group for group in self.missingGroups or ()}
 
 
 class TopicList(Body, frozen=True, kw_only=True):

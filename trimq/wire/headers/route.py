@@ -7,6 +7,7 @@ import msgspec
 from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
+    "ClusterInfoHeader",
     "DeleteKVHeader",
     "GetKVHeader",
     "GetKVListHeader",
@@ -20,6 +21,15 @@ __all__ = [
     "RegisterBrokerResponse",
     "UnregisterBrokerHeader",
 ]
+
+
+class ClusterInfoHeader(Header, frozen=True, kw_only=True):
+    """Code 106. Both fields are trimq extensions."""
+
+    missing: bool = False
+    """Also list the replica groups that have no registered replica left."""
+    topic: str = ""
+    """Limit that list to the groups that had this topic."""
 
 
 class GetRouteHeader(Header, frozen=True, kw_only=True):
