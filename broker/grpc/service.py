@@ -193,8 +193,7 @@ def open_calls(
 def _login(replica: ReplicaContext, metadata: Mapping[str, str]) -> Credentials | None:
     """With what the client's requests are signed: its own secret, which it has proved to know. Raises `Refusal`.
 
-    It signs the time that it says. None where nobody has to log in, or when it does not: then each request is refused
-    that needs it.
+    It signs the time that it says. None where nobody has to log in, or when the call is not signed.
     """
     said = metadata.get("authorization", "")
     if not replica.access.on or not said:

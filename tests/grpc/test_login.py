@@ -79,3 +79,24 @@ async def test_empty_keys_are_no_login_and_no_harm_where_nobody_has_to_log_in(au
             "MQv2-HMAC-SHA1 Credential=//Rocketmq, SignedHeaders=x-mq-date-time, Signature=00"
         )
         assert (await status_of(client, "SendMessage", send_to("t"))).code == Code.OK
+
+
+@pytest.mark.parametrize(("user", "secret", "code"), [("", "", Code.FORBIDDEN), ("orders", "wrong", Code.UNAUTHORIZED)])
+async def test_a_request_is_neither_buffered_nor_decoded_without_a_login(autojump_clock, user, secret, code):
+    async with with_accounts() as (replica, *_, world), consumer_of(world, replica, "me@1", user, secret) as client:
+        for request in (b"\xff" * 100, bytes(6 << 20)):  # undecodable; too large
+            stream_id = client.call("SendMessage", request, **client.about)
+            assert (await client.ended(stream_id))["grpc-status"] == "0"
+            [response] = client.messages(stream_id, pb.SendMessageResponse)
+            assert response.status.code == code
+
+
+async def test_telemetry_and_heartbeats_need_a_login(autojump_clock):
+    async with with_accounts() as (replica, *_, world), consumer_of(world, replica, "me@1") as client:
+        settings = pb.Settings(client_type=pb.PRODUCER)
+        settings.publishing.topics.add(name="orders")
+        command = pb.TelemetryCommand(settings=settings).SerializeToString()
+        stream_id = client.call("Telemetry", command, **client.about)
+        assert (await client.ended(stream_id))["grpc-status"] == "16"
+        assert stream_id not in client.data
+        assert (await status_of(client, "Heartbeat", pb.HeartbeatRequest())).code == Code.FORBIDDEN

@@ -239,11 +239,32 @@ class Clients:
     # --- the connection's events
 
     def on_open(self, call: Call) -> None:
-        """Headers are here."""
+        """Authenticate the call from its headers, before any of its messages is buffered."""
+        if call.path != TELEMETRY and call.path not in self._kinds:
+            call.finish(Status.UNIMPLEMENTED, f"{call.path} is not served here")
+            return
+        try:
+            self._authenticate(call)
+        except Refusal as refusal:
+            if call.path == TELEMETRY:
+                call.finish(Status.UNAUTHENTICATED, refusal.status.message)
+            else:
+                call.data, call.discarding = self._kinds[call.path].refused(refusal), True
+            return
         if call.path == TELEMETRY:
             call.accept()
-        elif call.path not in self._kinds:
-            call.finish(Status.UNIMPLEMENTED, f"{call.path} is not served here")
+
+    def _authenticate(self, call: Call) -> Credentials | None:
+        """The call's account; None while accounts are off. Raises `Refusal`."""
+        if not self._guarded():
+            return None
+        credentials = self._login(call.metadata)
+        if credentials is None:
+            raise Refusal(
+                Code.FORBIDDEN,
+                "the request is not signed, and accounts are on here: give the client an access key and secret",
+            )
+        return credentials
 
     def on_message(self, call: Call, message: bytes) -> bool:
         """A unary call's request, or something that a client says on its open stream. False: it is a stranger."""
@@ -280,7 +301,7 @@ class Clients:
             call.data = client
             self.telemetry.said(client, TelemetryCommand.FromString(message))
         except Refusal as refusal:
-            unknown = refusal.status.code == Code.UNAUTHORIZED
+            unknown = refusal.status.code in (Code.UNAUTHORIZED, Code.FORBIDDEN)
             call.finish(Status.UNAUTHENTICATED if unknown else Status.INVALID_ARGUMENT, refusal.status.message)
         except DecodeError as error:
             call.finish(Status.INVALID_ARGUMENT, f"the command cannot be read: {error}")
@@ -289,6 +310,8 @@ class Clients:
         """The client has said everything: its stream ends, a call without a request is answered so."""
         if call.path == TELEMETRY:
             call.finish()
+        elif call.discarding:
+            self._answer(call, call.data)
         elif call.data is None:
             call.finish(Status.INVALID_ARGUMENT, "a call has a request")
 
@@ -342,7 +365,7 @@ class Clients:
         client_id = call.metadata.get("x-mq-client-id", "")
         if not client_id:
             raise Refusal(Code.CLIENT_ID_REQUIRED, "the header x-mq-client-id is missing")
-        credentials = self._login(call.metadata)
+        credentials = self._authenticate(call)
         known = call.connection.data
         if known is None:
             known = call.connection.data = {}

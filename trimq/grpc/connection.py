@@ -134,6 +134,8 @@ class Call:
         "connection",
         "data",
         "deadline",
+        "discarding",
+        "max_bytes",
         "metadata",
         "over",
         "path",
@@ -149,6 +151,10 @@ class Call:
         """When the client gives up, by `trio.current_time()`."""
         self.data: Any = None
         """For the service: whatever it wants to remember about this call."""
+        self.max_bytes = MESSAGE_MAX_BYTES
+        """The limit on each message, decompressed. The service may lower it in `on_open`."""
+        self.discarding = False
+        """Set by the service in `on_open`: the client's messages are dropped as they arrive."""
         self.over = False
         """Finished, cancelled or lost: nothing can be said any more."""
         self._id = stream_id
@@ -421,7 +427,7 @@ class GrpcConnection:
         if call is None:
             return
         call._half_closed = end
-        if not call.over and data:
+        if not call.over and data and not call.discarding:
             if (
                 not call._begun
                 and len(data) >= _PREFIX_BYTES
@@ -441,7 +447,7 @@ class GrpcConnection:
         call._touched = trio.current_time()
         while len(begun) >= call._message_bytes and not call.over:
             size = _PREFIX_BYTES + int.from_bytes(begun[1:5])
-            if size > _PREFIX_BYTES + MESSAGE_MAX_BYTES:
+            if size > _PREFIX_BYTES + call.max_bytes:
                 self._too_large(call, size - _PREFIX_BYTES)
             elif len(begun) < size:
                 call._message_bytes = size
@@ -454,7 +460,7 @@ class GrpcConnection:
                 self._on_message(call, packed, message)
 
     def _too_large(self, call: Call, size: int) -> None:
-        call.finish(Status.RESOURCE_EXHAUSTED, f"a message of {size} bytes is over the limit of {MESSAGE_MAX_BYTES}")
+        call.finish(Status.RESOURCE_EXHAUSTED, f"a message of {size} bytes is over the limit of {call.max_bytes}")
 
     def _on_message(self, call: Call, packed: int, message: bytes) -> None:
         call._asked = True
@@ -465,14 +471,14 @@ class GrpcConnection:
                 return
             unpacker = zlib.decompressobj(16 + zlib.MAX_WBITS)
             try:
-                message = unpacker.decompress(message, MESSAGE_MAX_BYTES + 1)
+                message = unpacker.decompress(message, call.max_bytes + 1)
             except zlib.error as error:
                 call.finish(Status.INVALID_ARGUMENT, f"the packed message cannot be read: {error}")
                 return
-            if not unpacker.eof and len(message) <= MESSAGE_MAX_BYTES:
+            if not unpacker.eof and len(message) <= call.max_bytes:
                 call.finish(Status.INVALID_ARGUMENT, "the packed message is not whole")
                 return
-        if len(message) > MESSAGE_MAX_BYTES:
+        if len(message) > call.max_bytes:
             self._too_large(call, len(message))
             return
         if self._tell(self._service.on_message, call, message) is not False and not self._link.known:
