@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account
+from broker.auth.decisions import Decider
 from broker.auth.rights import ADMIN, OPEN, Need, Right
 from broker.log.requests import Refused
 from broker.metadata.accounts import AccountPut
@@ -32,7 +33,6 @@ from broker.store.entry import EntryKind
 from broker.store.errors import StoreError
 from trimq.errors import ProtocolError
 from trimq.logs import ThrottledLog
-from trimq.message.names import DLQ_PREFIX, RETRY_PREFIX, reply_topic
 from trimq.remoting.listening import host_of
 from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import ResponseCode, code_name
@@ -60,8 +60,6 @@ log = logging.getLogger(__name__)
 OWN: Final = "0.0.0.0:0"
 """The address in requests that replicas send to their leader themselves. No client has it."""
 REMEMBERED_MAX: Final = 65_536
-READERS: Final = "TRIMQ_PULL"
-"""The group of those who read a topic without being in one: their right is that on the topic."""
 _OLD_MARK: Final = "accounts"
 """A file that said that there are accounts, in stores of 98b72c1. It stays, and costs nothing."""
 
@@ -94,8 +92,7 @@ class Access:
         self._required = required
         self._before_login = before_login
         """Asks extensions about an account and its address, at every request. Raises `Refused`."""
-        self._open_topics = {trace_topic, reply_topic(cluster)}
-        """Every login may send here: clients trace and answer by themselves."""
+        self.decide = Decider(cluster, trace_topic).decide
         self._remembered: dict[_Asked, bool] = {}
         self._known: dict[str, dict[bytes, fast_login.Key]] = {}
         """By address: what `read_signed` says of requests that were admitted → the account's newest secret."""
@@ -268,28 +265,8 @@ class Access:
         if known is None:
             if len(self._remembered) >= REMEMBERED_MAX:
                 self._remembered.clear()
-            known = self._remembered[asked] = self._decide(account, kind, name, actions, address, group)
+            known = self._remembered[asked] = self.decide(account, kind, name, actions, address, group).allowed
         return known
-
-    def _decide(self, account: Account, kind: str, name: str, actions: Sequence[str], address: str, group: str) -> bool:
-        if kind == TOPIC:
-            if PUB in actions and name in self._open_topics:
-                return True
-            for prefix in (RETRY_PREFIX, DLQ_PREFIX):
-                if name.startswith(prefix):
-                    return self._covers_retries(account, name.removeprefix(prefix), actions, address, group)
-        if account.may(kind, name, actions, address) or (kind, name, actions) == (GROUP, READERS, (SUB,)):
-            return True
-        return actions == SEE and account.may(CLUSTER, self._cluster, (GET,), address)
-
-    def _covers_retries(self, account: Account, owner: str, actions: Sequence[str], address: str, group: str) -> bool:
-        """Retries and dead letters belong to their consumer group; those of a pop are named `group_topic`."""
-        if account.may(GROUP, owner, SEE if actions == SEE else (SUB,), address):
-            return True
-        topic = owner.removeprefix(f"{group}_") if group else owner
-        return (
-            topic != owner and account.may(GROUP, group, (SUB,), address) and account.may(TOPIC, topic, (SUB,), address)
-        )
 
 
 def _is_told_by_fields(right: Right) -> bool:

@@ -68,6 +68,10 @@ class Policy:
     allow: bool = True
     fallback: bool = False
 
+    def __str__(self) -> str:
+        where = f" from {', '.join(self.addresses)}" if self.addresses else ""
+        return f"{'may' if self.allow else 'may not'} {'|'.join(self.actions)} {self.resource}{where}"
+
     def check(self) -> Policy:
         """Return self. Raises `ValueError` naming what is wrong."""
         found = _RESOURCE.fullmatch(self.resource)

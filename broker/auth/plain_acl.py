@@ -2,40 +2,60 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from broker.auth.accounts import ALL, PUB, SUB, Account, Policy, Secret
+from broker.auth.accounts import ALL, GROUP, PUB, SUB, TOPIC, Account, Policy, Secret, merged
+from trimq.message.names import group_of_retry
 from trimq.plain_yaml import YamlMapping, YamlValue, read_yaml
 from trimq.wire.signature import check_name, check_secret
 
-__all__ = ["Imported", "plain_files", "policies_of", "read_plain_acl", "read_plain_files"]
+__all__ = ["Imported", "plain_files", "read_plain_acl", "read_plain_files", "updated_policies"]
 
 _WORDS: dict[str, tuple[str, ...]] = {"PUB": (PUB,), "SUB": (SUB,), "PUB|SUB": (PUB, SUB), "SUB|PUB": (PUB, SUB)}
 
 
-def policies_of(default_topic: str, default_group: str, topics: Sequence[str], groups: Sequence[str]) -> list[Policy]:
-    """The policies of defaults and of `name=WORD` lists. Raises `ValueError` naming the word that is none."""
-    found = []
-    for kind, default, named in (("Topic", default_topic, topics), ("Group", default_group, groups)):
-        for each in named:
-            name, equals, word = each.partition("=")
-            if not equals:
-                raise ValueError(f"{each!r} is no name=PUB|SUB")
-            found.append(_policy(f"{kind}:{name.strip()}", word.strip()))
-        if default:
-            found.append(_policy(f"{kind}:*", default.strip(), fallback=True))
-    return found
+def updated_policies(old: Sequence[Policy], fields: Mapping[str, str]) -> tuple[Policy, ...]:
+    """Apply the fields of an ACL 1.0 account, with lists joined by commas. Raises `ValueError`.
+
+    As in RocketMQ, a given list or default replaces the old one, and a field that is left out changes nothing.
+    """
+    policies = tuple(old)
+    listed: dict[str, str] = {}
+    for kind in (GROUP, TOPIC):
+        if (entries := fields.get(f"{kind.lower()}Perms")) is not None:
+            policies = tuple(each for each in policies if each.fallback or not each.resource.startswith(f"{kind}:"))
+            listed.update(_entry(kind, each) for each in entries.split(",") if each.strip())
+        default = fields.get(f"default{kind}Perm", "").strip()
+        has_default = any(each.fallback and each.resource == f"{kind}:*" for each in policies)
+        if default or (not has_default and (entries is not None or not old)):
+            policies = merged(policies, _policies(f"{kind}:*", default or "DENY", fallback=True))
+    return merged(policies, [each for resource, word in listed.items() for each in _policies(resource, word)])
 
 
-def _policy(resource: str, word: str, *, fallback: bool = False) -> Policy:
+def _entry(kind: str, text: str) -> tuple[str, str]:
+    """The resource and the permission of `name=WORD`."""
+    name, equals, word = (part.strip() for part in text.partition("="))
+    if not equals:
+        raise ValueError(f"{text!r} is no name=PUB|SUB")
+    if "*" in name:
+        raise ValueError(f"{text!r}: names are exact in ACL 1.0; for a prefix use `trimq account grant`")
+    group = group_of_retry(name) if kind == TOPIC else None
+    return f"{GROUP}:{group}" if group else f"{kind}:{name}", word
+
+
+def _policies(resource: str, word: str, *, fallback: bool = False) -> list[Policy]:
+    """Allow what the word names and deny the rest, so that no default or wider rule adds to it."""
     if word == "DENY":
-        return Policy(resource, (ALL,), allow=False, fallback=fallback).check()
+        return [Policy(resource, (ALL,), allow=False, fallback=fallback).check()]
     if word not in _WORDS:
         raise ValueError(f"{word!r} for {resource}: PUB, SUB, PUB|SUB or DENY is needed")
-    return Policy(resource, _WORDS[word], fallback=fallback).check()
+    policies = [Policy(resource, _WORDS[word], fallback=fallback).check()]
+    if denied := tuple(action for action in (PUB, SUB) if action not in _WORDS[word]):
+        policies.append(Policy(resource, denied, allow=False, fallback=fallback))
+    return policies
 
 
 @dataclass
@@ -101,16 +121,13 @@ def read_plain_acl(text: str | bytes, now_ms: int = 0) -> Imported:
 def _account(entry: YamlMapping, now_ms: int) -> Account:
     name = check_name(_word(entry, "accessKey"))
     try:
-        policies = policies_of(
-            _word(entry, "defaultTopicPerm"),
-            _word(entry, "defaultGroupPerm"),
-            [str(each) for each in _list(entry, "topicPerms")],
-            [str(each) for each in _list(entry, "groupPerms")],
-        )
+        defaults = {key: _word(entry, key) for key in ("defaultTopicPerm", "defaultGroupPerm")}
+        lists = {key: ",".join(map(str, _list(entry, key))) for key in ("topicPerms", "groupPerms")}
+        policies = updated_policies((), defaults | lists)
         secret = Secret(check_secret(_word(entry, "secretKey")), now_ms)
     except ValueError as problem:
         raise ValueError(f"account {name}: {problem}") from None
-    return Account(name, (secret,), admin=_word(entry, "admin").lower() == "true", policies=tuple(policies))
+    return Account(name, (secret,), admin=_word(entry, "admin").lower() == "true", policies=policies)
 
 
 def _list(mapping: YamlMapping, key: str) -> list[YamlValue]:

@@ -109,3 +109,40 @@ def test_accounts_one_by_one(address: str, run: Run, monkeypatch: pytest.MonkeyP
     change = ["admin", "updateBrokerConfig", "-k", "fileReservedTime", "-v", "48", "-n", address]
     assert CliRunner().invoke(main, change).exit_code == 0
     assert "UPDATE_BROKER_CONFIG fileReservedTime=48" in run("audit")
+
+
+PLAIN_ACL = """\
+accounts:
+  - {accessKey: reporting, secretKey: s3cret-reporting, %s}
+  - {accessKey: chief, secretKey: s3cret-chief, admin: true}
+"""
+
+
+@pytest.fixture
+def imported(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], str]:
+    """Imports a plain_acl.yml with these fields for `reporting`, as an admin that is not in the file."""
+    run("add", "root", "--admin", "--secret", "s3cret-of-root")
+    monkeypatch.setenv("TRIMQ_USER", "root")
+    monkeypatch.setenv("TRIMQ_SECRET", "s3cret-of-root")
+
+    def import_file(fields: str) -> str:
+        (tmp_path / "plain_acl.yml").write_text(PLAIN_ACL % fields)
+        return run("import", str(tmp_path / "plain_acl.yml"))
+
+    return import_file
+
+
+def test_an_import_revokes_what_was_removed_from_the_file(run: Run, imported: Callable[[str], str]) -> None:
+    imported("admin: true, defaultTopicPerm: PUB, topicPerms: [contracts=SUB], groupPerms: [g=SUB]")
+    assert "not in the file, left as they are: root" in imported("")
+    for right in (("send", "any"), ("read", "contracts"), ("use", "g")):
+        run("test", "reporting", *right, status=1)
+
+
+def test_grant_and_revoke_leave_other_denials_in_place(run: Run, imported: Callable[[str], str]) -> None:
+    imported("defaultTopicPerm: PUB|SUB, topicPerms: [payments=SUB, salaries=DENY]")
+    run("revoke", "reporting", "--read", "payments")
+    run("grant", "reporting", "--read", "salaries")
+    run("test", "reporting", "read", "salaries")
+    for topic in ("payments", "salaries"):
+        run("test", "reporting", "send", topic, status=1)

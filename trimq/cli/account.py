@@ -19,7 +19,7 @@ from trimq.cli.output import fail, json_option, namesrv_option, print_json, prin
 
 if TYPE_CHECKING:
     from trimq.cli.admin.session import Session
-    from trimq.wire.body.account import AclInfo
+    from trimq.wire.body.account import AclInfo, PolicyEntry
 
 __all__ = ["account", "change_rights", "new_secret", "rights_of"]
 
@@ -117,16 +117,36 @@ async def change_rights(session: Session, leader: str, name: str, rights: Rights
     from trimq.wire.codes import RequestCode
 
     subject = {"subject": f"User:{name}"}
-    known = _allowed(await _acl_of(session, leader, name))
+    before = await _acl_of(session, leader, name)
+    known = _allowed(before)
     for resource in dict.fromkeys(resource for resource, _ in rights):
         named = {action for each, action in rights if each == resource}
         actions = sorted(known.get(resource, set()) - named if take else known.get(resource, set()) | named)
-        if not actions:
+        # The broker replaces all policies of a resource, so those that are not to change are sent again.
+        entries = _restrictions(before, resource, lifted=set() if take else named)
+        if actions:
+            entries.insert(0, PolicyEntry(resource=resource, actions=actions, sourceIps=[], decision="Allow"))
+        if not entries:
             await session.ask(leader, RequestCode.AUTH_DELETE_ACL, {**subject, "resource": resource})
             continue
-        entry = PolicyEntry(resource=resource, actions=actions, sourceIps=[], decision="Allow")
-        acl = AclInfo(subject=subject["subject"], policies=[PolicyInfo(policyType="Custom", entries=[entry])])
+        acl = AclInfo(subject=subject["subject"], policies=[PolicyInfo(policyType="Custom", entries=entries)])
         await session.ask(leader, RequestCode.AUTH_UPDATE_ACL, subject, acl.to_json())
+
+
+def _restrictions(acl: AclInfo | None, resource: str, lifted: set[str]) -> list[PolicyEntry]:
+    """The policies that deny actions on a resource, without the `lifted` actions."""
+    from msgspec.structs import replace
+
+    found = []
+    for policy in acl.policies or () if acl is not None else ():
+        for entry in policy.entries or ():
+            if policy.policyType != "Default" and (entry.resource, entry.decision) == (resource, "Deny"):
+                denied = entry.actions or []
+                if lifted and "All" in denied:
+                    denied = ["Pub", "Sub", "Get", "List"]
+                if left := [action for action in denied if action not in lifted]:
+                    found.append(replace(entry, actions=left))
+    return found
 
 
 async def _acl_of(session: Session, leader: str, name: str) -> AclInfo | None:
@@ -399,13 +419,14 @@ def _shown(acl: AclInfo) -> str:
 @click.argument("name")
 @click.argument("action", type=click.Choice(sorted(_WORDS)))
 @click.argument("what", default="*")
+@click.option("--from", "address", default="", metavar="IP", help="The client's address.  [default: this machine's]")
 @namesrv_option
-def test(name: str, action: str, what: str, namesrv: str) -> None:
+def test(name: str, action: str, what: str, address: str, namesrv: str) -> None:
     """Whether an account may `send`, `read`, `use` or `look`, and by which rule. Exit status 1: no."""
-    run_async(partial(_test, namesrv, name, action, what))
+    run_async(partial(_test, namesrv, name, action, what, address))
 
 
-async def _test(namesrv: str, name: str, word: str, what: str) -> None:
+async def _test(namesrv: str, name: str, word: str, what: str, address: str) -> None:
     from trimq.cli.admin.session import open_session
     from trimq.wire.codes import RequestCode
 
@@ -413,7 +434,7 @@ async def _test(namesrv: str, name: str, word: str, what: str) -> None:
     refused = False
     async with open_session(namesrv) as session:
         for group, leader in (await session.leaders()).items():
-            asked = {"subject": f"User:{name}", "action": action, "resource": f"{kind}:{what}"}
+            asked = {"subject": f"User:{name}", "action": action, "resource": f"{kind}:{what}", "address": address}
             said = (await session.ask(leader, RequestCode.AUTH_GET_ACL, asked)).ext
             allowed = said.get("allowed") == "true"
             refused |= not allowed
@@ -426,7 +447,7 @@ async def _test(namesrv: str, name: str, word: str, what: str) -> None:
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @namesrv_option
 def import_file(file: Path, namesrv: str) -> None:
-    """Take the accounts of a plain_acl.yml over. Those that exist are changed as it says."""
+    """Take the accounts of a plain_acl.yml over. Those that exist get exactly its rights on topics and groups."""
     from trimq.plain_yaml import read_yaml
 
     try:
@@ -439,19 +460,38 @@ def import_file(file: Path, namesrv: str) -> None:
         fail(f"{file} has no accounts")
     found.sort(key=lambda each: each.get("admin") != "true")  # the first account must be an admin
     run_async(partial(_import, namesrv, found))
-    click.echo(f"{len(found)} accounts taken over. White lists are left out: everybody signs, from everywhere")
+
+
+_OMITTED: Final = {
+    "admin": "false",
+    "defaultTopicPerm": "DENY",
+    "defaultGroupPerm": "DENY",
+    "topicPerms": "",
+    "groupPerms": "",
+}
+"""The meaning of a key that is not in the file. A request without it would keep the account's old value."""
 
 
 async def _import(namesrv: str, accounts: Sequence[dict[str, Any]]) -> None:
+    from trimq.wire.body.account import UserInfo
+    from trimq.wire.body.base import decode_body
     from trimq.wire.codes import RequestCode
+
+    others: set[str] = set()
 
     async def work(session: Session, leader: str) -> None:
         for each in accounts:
             ext = {key: ",".join(value) if isinstance(value, list) else value for key, value in each.items()}
             ext.pop("whiteRemoteAddress", None)
-            await session.ask(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, {k: v for k, v in ext.items() if v})
+            given = {key: value for key, value in ext.items() if value}
+            await session.ask(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, _OMITTED | given)
+        users = decode_body((await session.ask(leader, RequestCode.AUTH_LIST_USER)).body, list[UserInfo])
+        others.update({user.username or "" for user in users} - {each.get("accessKey") for each in accounts})
 
     await _everywhere(namesrv, work)
+    click.echo(f"{len(accounts)} accounts taken over. White lists are left out: everybody signs, from everywhere")
+    if others:
+        click.echo(f"not in the file, left as they are: {', '.join(sorted(others))}")
 
 
 @account.command("audit")

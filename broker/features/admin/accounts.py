@@ -18,7 +18,7 @@ from pathlib import Path
 import trio
 
 from broker.auth.accounts import Account, Policy, Secret, merged
-from broker.auth.plain_acl import policies_of, read_plain_files
+from broker.auth.plain_acl import read_plain_files, updated_policies
 from broker.features.feature import Feature, Peers, ReplicaContext
 from broker.metadata.accounts import AccountDel, AccountPut, Audited
 from broker.metadata.ops import ACCOUNTS_LEVEL, Op
@@ -26,6 +26,7 @@ from broker.replication.base import Busy, NotLeader
 from broker.server.dispatcher import Route
 from broker.server.request import Refused, Request
 from broker.store.fs import offload
+from trimq.remoting.listening import host_of
 from trimq.typed_text import decode
 from trimq.wire.body.account import AclInfo, AuditLine, PolicyEntry, PolicyInfo, SecretInfo, UserInfo
 from trimq.wire.body.base import encode_body
@@ -134,7 +135,7 @@ class AccountAdmin(Feature):
         if not new:
             raise _bad("the body names no policy")
         changed = replace(account, policies=merged(account.policies, new))
-        await self.put(changed, request, f"changed {account.name}: {'; '.join(map(_told, new))}")
+        await self.put(changed, request, f"changed {account.name}: {'; '.join(map(str, new))}")
         return request.success()
 
     async def delete_policies(self, request: Request) -> bytes:
@@ -151,12 +152,12 @@ class AccountAdmin(Feature):
         return request.success()
 
     async def get_policies(self, request: Request) -> bytes:
-        """Code 3009. With `action` and `resource`, ours: whether the account may do that, and by which policy."""
+        """Code 3009. With `action` and `resource`, ours: the broker's decision (from `address`), and its reason."""
         subject = request.ext.get("subject", "")
         name = self._own_or_admin(request, subject.removeprefix("User:"))
         account = self._state.accounts.by_name.get(name)
         if account is not None and (action := request.ext.get("action")):
-            return request.success(self._decision(account, action, request.ext.get("resource", "")))
+            return request.success(self._decision(account, action, request))
         found = account is not None and account.policies
         return request.success(body=encode_body(_acl(account)) if account is not None and found else b"")
 
@@ -185,16 +186,13 @@ class AccountAdmin(Feature):
         if "admin" in ext:
             new = replace(new, admin=ext["admin"].lower() == "true")
         try:
-            policies = policies_of(
-                ext.get("defaultTopicPerm", ""),
-                ext.get("defaultGroupPerm", ""),
-                list(filter(None, ext.get("topicPerms", "").split(","))),
-                list(filter(None, ext.get("groupPerms", "").split(","))),
-            )
+            policies = updated_policies(new.policies, ext)
         except ValueError as problem:
             raise _bad(str(problem)) from None
-        new = replace(new, policies=merged(new.policies, policies))
-        changes = "; ".join(map(_told, policies)) or "its secret or kind"
+        added = [str(each) for each in policies if each not in new.policies]
+        removed = [f"removed: {each}" for each in new.policies if each not in policies]
+        changes = "; ".join(added + removed) or "its secret or kind"
+        new = replace(new, policies=policies)
         await self.put(new, request, f"{'changed' if old else 'created'} {name}: {changes}")
         return request.success()
 
@@ -363,13 +361,11 @@ class AccountAdmin(Feature):
             raise Refused(ResponseCode.NO_PERMISSION, f"{who.name} may only ask about itself")
         return name
 
-    @staticmethod
-    def _decision(account: Account, action: str, resource: str) -> dict[str, str]:
-        kind, _, name = resource.partition(":")
-        policy = account.deciding(kind, name, action)
-        why = _told(policy) if policy is not None else "no policy matches"
-        why = "it is disabled" if account.disabled else "it is an admin" if account.admin else why
-        return {"allowed": str(account.may(kind, name, (action,))).lower(), "why": why}
+    def _decision(self, account: Account, action: str, request: Request) -> dict[str, str]:
+        kind, _, name = request.ext.get("resource", "").partition(":")
+        address = request.ext.get("address") or host_of(request.reply.peer)
+        allowed, reason = self._access.decide(account, kind, name, (action,), address)
+        return {"allowed": str(allowed).lower(), "why": reason}
 
     def _user(self, account: Account) -> UserInfo:
         now = trio.current_time()
@@ -448,8 +444,3 @@ def _entries(policies: Sequence[Policy]) -> list[PolicyEntry]:
         )
         for each in policies
     ]
-
-
-def _told(policy: Policy) -> str:
-    where = f" from {', '.join(policy.addresses)}" if policy.addresses else ""
-    return f"{'may' if policy.allow else 'may not'} {'|'.join(policy.actions)} {policy.resource}{where}"

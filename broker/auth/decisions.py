@@ -1,0 +1,76 @@
+"""Decides whether an account may act on one topic, consumer group or cluster.
+
+Most names are decided by the account's policies alone. This module adds the rules for the names that the broker
+creates itself. Requests and `trimq account test` both go through `Decider.decide`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account, Policy
+from trimq.message.names import DLQ_PREFIX, RETRY_PREFIX, reply_topic
+
+__all__ = ["Decider", "Decision"]
+
+READERS: Final = "TRIMQ_PULL"
+"""The consumer group of clients that read without one. They need only the right on the topic."""
+
+
+class Decision(NamedTuple):
+    allowed: bool
+    reason: str
+
+
+class Decider:
+    """The rules of one cluster."""
+
+    def __init__(self, cluster: str, trace_topic: str) -> None:
+        self._cluster = cluster
+        self._open_topics = {trace_topic, reply_topic(cluster)}
+
+    def decide(
+        self, account: Account, kind: str, name: str, actions: Sequence[str], address: str, group: str = ""
+    ) -> Decision:
+        """Whether one of `actions` is allowed from `address`. `group` is the consumer group of the request, if any."""
+        if account.disabled:
+            return Decision(False, "it is disabled")
+        if account.admin:
+            return Decision(True, "it is an admin")
+        if actions == SEE and account.may(CLUSTER, self._cluster, (GET,), address):
+            return Decision(True, "it may see the state of the cluster")
+        decision = _of(None)
+        for action in actions:
+            if kind == TOPIC:
+                decision = self._topic(account, name, action, address, group)
+            elif (kind, name, actions) == (GROUP, READERS, (SUB,)):
+                decision = Decision(True, "every account may read without a consumer group")
+            else:
+                decision = _of(account.deciding(kind, self._cluster if kind == CLUSTER else name, action, address))
+            if decision.allowed:
+                break
+        return decision
+
+    def _topic(self, account: Account, topic: str, action: str, address: str, group: str) -> Decision:
+        if action == PUB and topic in self._open_topics:
+            return Decision(True, "every account may send traces and replies")
+        policy = account.deciding(TOPIC, topic, action, address)
+        # Using a consumer group includes sending to its retry and dead-letter topics.
+        on_group = SUB if action == PUB else action
+        if topic.startswith(DLQ_PREFIX) and policy is None:
+            return _of(account.deciding(GROUP, topic.removeprefix(DLQ_PREFIX), on_group, address))
+        if topic.startswith(RETRY_PREFIX) and not (policy and policy.resource.startswith(f"{TOPIC}:{RETRY_PREFIX}")):
+            return self._retries(account, topic.removeprefix(RETRY_PREFIX), on_group, address, group)
+        return _of(policy)
+
+    def _retries(self, account: Account, owner: str, action: str, address: str, group: str) -> Decision:
+        """The retry topic of a pop consumer is named `group_topic`."""
+        topic = owner.removeprefix(f"{group}_") if group else owner
+        if topic != owner and account.may(GROUP, group, (SUB,), address) and account.may(TOPIC, topic, (SUB,), address):
+            return Decision(True, f"it may read {topic} as {group}")
+        return _of(account.deciding(GROUP, owner, action, address))
+
+
+def _of(policy: Policy | None) -> Decision:
+    return Decision(False, "no policy matches") if policy is None else Decision(policy.allow, str(policy))
