@@ -22,13 +22,15 @@ from broker.filter.selection import FilterError, parse_filter
 from broker.metadata.clients import Consumer, Link, Producer, Subscription
 from broker.replication.base import Busy, NotLeader
 from broker.server.metrics import SAMPLE_S, Rates
-from broker.server.request import Client, Refused, Request
+from broker.server.request import Client, Refused, Request, Typed
 from trimq.errors import BadName
 from trimq.message import names
+from trimq.remoting.server import ReplyTo
 from trimq.wire.body.group import FEATURES, Hello
 from trimq.wire.body.heartbeat import CheckClientRequest, ConsumerData, HeartbeatData
 from trimq.wire.codes import ResponseCode, language_name
-from trimq.wire.headers.client import HeartbeatResponse, UnregisterClientHeader
+from trimq.wire.command import encode_response
+from trimq.wire.headers.client import HeartbeatResponse, HelloHeader, UnregisterClientHeader
 
 __all__ = ["ClientProcessor", "Housekeeping"]
 
@@ -190,20 +192,20 @@ class ClientProcessor(Feature):
             raise parse_failed(error) from None
         return request.success()
 
-    async def hello(self, request: Request) -> bytes:
+    def hello(self, request: Typed[HelloHeader], reply: ReplyTo) -> bytes:
         """Code 9000: what both sides can do. From now on this connection may get trimq extensions."""
-        said = Hello.from_json(request.command.body) if request.command.body else Hello()
-        features = {*said.features, *filter(None, request.ext.get("features", "").split(","))}
-        client_id = said.clientId or request.ext.get("client", "")
-        if hasattr(request.reply, "data"):
-            request.reply.data = Client(client_id, frozenset(features))
+        said = Hello.from_json(request.body) if request.body else Hello()
+        offered = {*said.features, *request.header.features.split(",")}
+        if hasattr(reply, "data"):
+            features = frozenset(each for each in (*_HELLO_WORDS, *FEATURES) if each in offered)
+            reply.data = Client(said.clientId or request.header.client, features)
         ours = Hello.ours(
             cluster=self._config.cluster_name, group=self._config.broker_name, node_id=self._replicator.node_id
         )
         ext = {"features": ",".join((*_HELLO_WORDS, *FEATURES))}
         if self._store.on_reserve:
             ext["onReserve"] = "true"
-        return request.success(ext, body=ours.to_json())
+        return encode_response(request.opaque, request.serialize, ResponseCode.SUCCESS, ext, body=ours.to_json())
 
     def closed(self, link: Link) -> None:
         """A connection ended: its client is gone."""

@@ -28,7 +28,7 @@ from typing import Any, TypeVar
 import trio
 
 from broker.auth.access import Access
-from broker.auth.rights import ADMIN, Right
+from broker.auth.rights import ADMIN, OPEN, Right
 from broker.features.offsets import Leaderless
 from broker.log.requests import OutcomeUnknown, leader_ext
 from broker.replication.base import Busy, EntryFate, NotLeader, Outcome, Replicator, Role, TooFewInSync
@@ -206,7 +206,7 @@ class Dispatcher:
     def serve(self, reply: ReplyTo, frames: Sequence[bytes]) -> bool:
         """Handle all frames of one read pass of a client. `ProtocolError` when one of them is no request of ours.
 
-        False when the client may have none of them served: it has not logged in.
+        False when accounts are on and none of them is a signed request: the client has not logged in.
         """
         self._gate.gather()
         try:
@@ -224,8 +224,10 @@ class Dispatcher:
 
     def _serve(self, reply: ReplyTo, frames: Sequence[bytes], *, forwarded: bool) -> bool:
         self.requests += len(frames)
+        logged_in = True
         if self._access.on:
             frames = self._access.admitted(reply, frames, self._rights)
+            logged_in = getattr(reply, "known", True) or any(map(self._needed_login, frames))
         routes = self._routes
         served = 0
         for number, frame in enumerate(frames):
@@ -242,7 +244,12 @@ class Dispatcher:
                 self._serve_hot(route, frame, reply)
             else:
                 self._enqueue(route, frame, reply)
-        return len(frames) > 0
+        return logged_in
+
+    def _needed_login(self, frame: bytes) -> bool:
+        """Whether an admitted frame had its signature checked: responses and open requests are admitted without."""
+        command = decode(frame)
+        return not command.is_response and self._rights.get(command.code) is not OPEN
 
     def _unknown(self, frame: bytes, reply: ReplyTo) -> None:
         command = decode(frame)

@@ -52,6 +52,7 @@ from trimq.wire.requests import (
     decode_ack,
     decode_atomic_send,
     decode_change_invisible,
+    decode_hello,
     decode_notification,
     decode_pop,
     decode_pull,
@@ -154,7 +155,8 @@ def make_routes(serving: Processors, lanes: Lanes) -> Mapping[int, Route]:
         Code.HEART_BEAT: slow(serving.clients.heartbeat, client, right=BEAT),
         Code.UNREGISTER_CLIENT: slow(serving.clients.unregister, client, right=LEAVE),
         Code.CHECK_CLIENT_CONFIG: slow(serving.clients.check_client, client, right=CHECK),
-        Code.HELLO: slow(serving.clients.hello, client, right=OPEN),
+        # In no lane: it needs no login, and anonymous clients must not be able to fill one.
+        Code.HELLO: hot(decode_hello, serving.clients.hello, right=OPEN),
         # ... and reading the message's topic, which the handler asks for when it has found the message
         Code.CONSUMER_SEND_MSG_BACK: slow(
             serving.send_back.send_back, client, Needs.ADMITTING, right=use_group("group")

@@ -33,7 +33,7 @@ from trimq.wire.body.atomic import MESSAGES_MAX, AtomicMessage, decode_atomic, e
 from trimq.wire.body.heartbeat import HeartbeatData, ProducerData
 from trimq.wire.body.topic_config import RegisterBrokerBody, TopicConfig, TopicConfigTable
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command, encode
+from trimq.wire.command import FLAG_RESPONSE, Command, decode, encode
 from trimq.wire.frame import FrameDecoder
 from trimq.wire.headers.pull import PullFlag, PullHeader
 from trimq.wire.signature import Credentials
@@ -251,3 +251,31 @@ async def test_connections_that_have_not_logged_in(autojump_clock: MockClock) ->
             assert (await third.send("T", b"")).code == ResponseCode.NO_PERMISSION
             await trio.sleep(0.1)
             assert [channel.closed for channel in channels] == [False, True, False]
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("unsigned", [Command(code=RequestCode.HELLO), Command(code=0, flag=FLAG_RESPONSE)])
+async def test_frames_that_need_no_signature_are_no_login(autojump_clock: MockClock, unsigned: Command) -> None:
+    world, root = World(), Credentials("root", "s3cret-of-root")
+    env = replace(world.env(), connections_max=4)
+    async with open_broker([local_config(first_account=root, authentication=True, authorization=True)], env) as broker:
+        await broker.wait_ready()
+        replica = broker.replicas[0]
+        for number in range(4):
+            stream = await world.at(f"10.0.8.{number}").connect("10.0.0.1", replica.port)
+            await stream.send_all(encode(unsigned))
+            await trio.sleep(0.1)
+        async with open_user(world, replica.address, account=root) as admin:
+            assert (await admin.send("T", b"")).code == 0
+
+
+@pytest.mark.trio
+async def test_a_flood_of_hellos_fills_no_lane(autojump_clock: MockClock) -> None:
+    async with open_local(lane_queue=16) as (replica, _, world):
+        stream = await world.at("10.0.9.7").connect("10.0.0.1", replica.port)
+        beat = Command(code=RequestCode.HEART_BEAT, body=HeartbeatData(clientID="c").to_json())
+        await stream.send_all(encode(Command(code=RequestCode.HELLO)) * 100 + encode(beat))
+        decoder, codes = FrameDecoder(), []
+        while len(codes) < 101:
+            codes += [decode(frame).code for frame in decoder.feed(await stream.receive_some(1 << 20))]
+        assert set(codes) == {ResponseCode.SUCCESS}

@@ -28,6 +28,7 @@ from trimq.wire.codes import RequestCode, language_of
 from trimq.wire.command import FLAG_ONEWAY, FLAG_RESPONSE, decode, split_frame
 from trimq.wire.header_json import DECODE_ERRORS, I32
 from trimq.wire.headers.base import Header
+from trimq.wire.headers.client import HelloHeader
 from trimq.wire.headers.offset import QueryOffsetHeader, UpdateOffsetHeader
 from trimq.wire.headers.pop import AckHeader, ChangeInvisibleHeader, NotificationHeader, PopHeader
 from trimq.wire.headers.pull import PullHeader
@@ -40,6 +41,7 @@ __all__ = [
     "decode_ack",
     "decode_atomic_send",
     "decode_change_invisible",
+    "decode_hello",
     "decode_notification",
     "decode_pop",
     "decode_pull",
@@ -183,6 +185,7 @@ decode_change_invisible: Final = decoder_of(
     ChangeInvisibleHeader, frozenset({int(RequestCode.CHANGE_MESSAGE_INVISIBLETIME)})
 )
 decode_notification: Final = decoder_of(NotificationHeader, frozenset({int(RequestCode.NOTIFICATION)}))
+decode_hello: Final = decoder_of(HelloHeader, frozenset({int(RequestCode.HELLO)}))
 decode_query_offset: Final = decoder_of(QueryOffsetHeader, frozenset({int(RequestCode.QUERY_CONSUMER_OFFSET)}))
 
 decode_atomic_send: Final = decoder_of(AtomicHeader, frozenset({int(RequestCode.SEND_ATOMIC)}))

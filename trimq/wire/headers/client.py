@@ -19,6 +19,7 @@ from trimq.wire.headers.base import I64, Header
 __all__ = [
     "ConsumerListHeader",
     "HeartbeatResponse",
+    "HelloHeader",
     "LeaderHint",
     "NotifyIdsChangedHeader",
     "SequenceResponse",
@@ -74,3 +75,11 @@ class NotifyIdsChangedHeader(Header, frozen=True, kw_only=True):
     """Code 40, broker to client, oneway: rebalance now."""
 
     consumer_group: str
+
+
+class HelloHeader(Header, frozen=True, kw_only=True):
+    """9000, from a client that sends no body."""
+
+    client: str = ""
+    features: str = ""
+    """Separated by commas."""
