@@ -17,6 +17,7 @@ from trimq.errors import BadRequest, RecordError
 from trimq.message.record import pack_record
 
 __all__ = [
+    "ELEMENTS_MAX",
     "ELEMENT_OVERHEAD",
     "BatchElement",
     "RunHead",
@@ -27,6 +28,8 @@ __all__ = [
 
 ELEMENT_OVERHEAD: Final = 22
 """Bytes of an element beside its body and its properties."""
+ELEMENTS_MAX: Final = 65_535
+"""A batch is stored as one log entry, which holds no more."""
 
 _HEAD: Final = Layout(">I4x4xiI")
 _FIXED: Final = _HEAD.size
@@ -49,6 +52,8 @@ def iter_batch(body: bytes) -> list[BatchElement]:
     total = len(body)
     head = _HEAD.unpack_from
     while at < total:
+        if len(elements) == ELEMENTS_MAX:
+            raise RecordError(f"batch: more than {ELEMENTS_MAX:,} messages, the limit")
         if total - at < ELEMENT_OVERHEAD:
             raise RecordError(f"batch: {total - at} bytes at {at} are too few for an element")
         size, flag, body_len = head(body, at)

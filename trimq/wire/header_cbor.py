@@ -8,51 +8,36 @@ tags and indefinite lengths are refused, and equal headers are equal bytes.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Final, Never
+from typing import Final
 
 import cbor2
 
 from trimq.errors import ProtocolError
+from trimq.wire.cbor import CborReader
 from trimq.wire.header_json import HeaderParts
 
-__all__ = ["decode_header", "encode_header", "load_plain"]
+__all__ = ["decode_header", "encode_header"]
 
 _FIELDS: Final = 7
 _I32_MIN: Final = -(2**31)
 _I32_MAX: Final = 2**31 - 1
 
 
-def _refuse(*_: object) -> Never:
-    raise ValueError("plain values only: nothing is repeated by reference")
-
-
-_REFERENCES: Final = dict.fromkeys((25, 28, 29, 256), _refuse)
-"""Tags by which a value stands for an earlier one: with them 200 bytes are a tree of billions of values."""
-
-
-def load_plain(data: bytes) -> Any:  # Any: a peer's bytes
-    """Read CBOR from outside. Whatever is raised, the bytes are at fault."""
-    return cbor2.loads(data, semantic_decoders=_REFERENCES)
-
-
 def decode_header(header: bytes) -> HeaderParts:
     """Take a CBOR header apart. Raises `ProtocolError` for anything but the one canonical form."""
+    reader = CborReader(header)
     try:
-        value = load_plain(header)
-        canonical = cbor2.dumps(value, canonical=True) == header
-    except Exception as error:
-        # Everything: the decoder also builds dates, decimals and patterns from tags and lets their errors through.
-        raise ProtocolError(f"CBOR header: {error}") from None
-    if type(value) is not list or len(value) != _FIELDS or not canonical:
-        raise ProtocolError(f"CBOR header: not a canonical array of {_FIELDS}")
-    numbers, remark, ext = value[:5], value[5], value[6]
-    if not all(type(n) is int and _I32_MIN <= n <= _I32_MAX for n in numbers):
-        raise ProtocolError(f"CBOR header: not five 32-bit numbers: {numbers!r:.100}")
-    if type(remark) is not str or type(ext) is not dict:
-        raise ProtocolError("CBOR header: remark or ext has the wrong type")
-    if not all(type(k) is str and type(v) is str for k, v in ext.items()):
-        raise ProtocolError("CBOR header: ext is not a map of text to text")
-    code, opaque, flag, version, language = numbers
+        if reader.array() != _FIELDS:
+            raise ProtocolError(f"not an array of {_FIELDS}")
+        code, opaque, flag, version, language = numbers = [reader.integer() for _ in range(5)]
+        remark = reader.text()
+        ext = {reader.text(): reader.text() for _ in range(reader.map())}
+    except ProtocolError as error:
+        raise ProtocolError(f"CBOR header: {error.message}") from None
+    if not all(_I32_MIN <= n <= _I32_MAX for n in numbers):
+        raise ProtocolError(f"CBOR header: not five 32-bit numbers: {numbers}")
+    if encode_header(code, opaque, flag, version, language, remark, ext) != header:
+        raise ProtocolError("CBOR header: not in canonical form")
     return code, opaque, flag, version, language, remark, ext
 
 

@@ -39,11 +39,25 @@ ACCESS_KEY: Final = "AccessKey"
 SIGNATURE: Final = "Signature"
 
 
-@lru_cache(maxsize=1_024)
-def _in_order(names: tuple[str, ...]) -> Callable[[Mapping[str, str]], Iterable[str]]:
-    """What takes the signed values out, in order. Cached: clients send the same fields again and again."""
-    signed = sorted(name for name in names if name != SIGNATURE)
-    return itemgetter(*signed) if len(signed) > 1 else lambda ext: [ext[name] for name in signed]
+_Getter = Callable[[Mapping[str, str]], Iterable[str]]
+_getters: dict[tuple[str, ...], _Getter] = {}
+"""By field names: clients send the same fields again and again."""
+_GETTERS_MAX: Final = 1_024
+_CACHED_NAMES_MAX: Final = 512
+"""Characters of all names of a cached entry. Anybody can send names, with or without a valid signature."""
+
+
+def _in_order(names: tuple[str, ...]) -> _Getter:
+    """A function that returns the signed values in order."""
+    getter = _getters.get(names)
+    if getter is None:
+        signed = sorted(name for name in names if name != SIGNATURE)
+        getter = itemgetter(*signed) if len(signed) > 1 else lambda ext: [ext[name] for name in signed]
+        if sum(map(len, names)) <= _CACHED_NAMES_MAX:
+            if len(_getters) >= _GETTERS_MAX:
+                _getters.clear()
+            _getters[names] = getter
+    return getter
 
 
 @lru_cache(maxsize=1_024)

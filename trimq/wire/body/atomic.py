@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import cbor2
 
 from trimq.errors import ProtocolError
+from trimq.message.names import MAX_DERIVED_BYTES
 from trimq.wire.body.base import decode_body
-from trimq.wire.header_cbor import load_plain
+from trimq.wire.cbor import CborReader
 
 __all__ = ["MESSAGES_MAX", "AtomicMessage", "decode_atomic", "decode_places", "encode_atomic", "encode_places"]
 
@@ -38,28 +39,30 @@ def encode_atomic(messages: Sequence[AtomicMessage]) -> bytes:
 
 def decode_atomic(raw: bytes) -> list[AtomicMessage]:
     """Raises `ProtocolError`."""
+    reader = CborReader(bytes(raw))
     try:
-        rows = load_plain(raw)
-    except Exception as problem:  # whatever the decoder raises: the bytes are no CBOR
-        raise ProtocolError(f"the messages are not CBOR: {problem}") from None
-    if not isinstance(rows, list) or not 1 <= len(rows) <= MESSAGES_MAX:
+        count = reader.array()
+    except ProtocolError as error:
+        raise ProtocolError(f"the messages are not CBOR: {error.message}") from None
+    if not 1 <= count <= MESSAGES_MAX:
         raise ProtocolError(f"1 to {MESSAGES_MAX} messages are wanted")
-    return [_message(row) for row in rows]
+    return [_message(reader, number) for number in range(1, count + 1)]
 
 
-def _message(row: Any) -> AtomicMessage:
-    if isinstance(row, list) and len(row) == 6:
-        topic, queue, sys_flag, flag, properties, body = row
-        if (
-            type(topic) is str
-            and type(queue) is type(sys_flag) is type(flag) is int
-            and 0 <= queue <= 0xFFFF
-            and 0 <= sys_flag < 1 << 31
-            and -(1 << 31) <= flag < 1 << 31
-            and type(properties) is type(body) is bytes
-        ):
-            return AtomicMessage(topic, queue, sys_flag, flag, properties, body)
-    raise ProtocolError(f"{row!r:.120} is no [topic, queue, sysFlag, flag, properties, body]")
+def _message(reader: CborReader, number: int) -> AtomicMessage:
+    try:
+        if reader.array() != 6:
+            raise ProtocolError("not six items")
+        topic, queue, sys_flag, flag = reader.text(), reader.integer(), reader.integer(), reader.integer()
+        if len(topic) > MAX_DERIVED_BYTES:
+            raise ProtocolError(f"a topic has at most {MAX_DERIVED_BYTES} characters")
+        if not (0 <= queue <= 0xFFFF and 0 <= sys_flag < 1 << 31 and -(1 << 31) <= flag < 1 << 31):
+            raise ProtocolError("a number is out of range")
+        return AtomicMessage(topic, queue, sys_flag, flag, reader.binary(), reader.binary())
+    except ProtocolError as error:
+        raise ProtocolError(
+            f"message {number} is no [topic, queue, sysFlag, flag, properties, body]: {error.message}"
+        ) from None
 
 
 def encode_places(places: Sequence[tuple[int, int, str]]) -> bytes:
