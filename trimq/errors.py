@@ -175,6 +175,14 @@ class ConnectFailed(Disconnected):
     """No connection could be made, so nothing was sent."""
 
 
+def group_is_down(*names: str) -> NoRoute:
+    """The error for an operation that needs replica groups which have left the name servers."""
+    return NoRoute(
+        f"replica group {', '.join(names)} is down, so the result would be incomplete",
+        advice=f"start its brokers; if it is gone for good: trimq admin group remove -g {names[0]} --force --yes",
+    )
+
+
 def first_cause(error: BaseException) -> BaseException:
     """The first error within nested exception groups, which is what Trio's nurseries raise."""
     while isinstance(error, BaseExceptionGroup):

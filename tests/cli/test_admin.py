@@ -108,15 +108,17 @@ async def test_cluster_list_shows_roles_and_marks_of_our_brokers_and_ids_of_othe
         copy = ReplicaStatus(addr=second, commit=8, dispatched=8, last=9, role="follower", term=3)
         told = GroupStatus(group="a", leader="n0", answeredBy="n1", replicas={"n0": ReplicaStatus(), "n1": copy})
         follower[RequestCode.GROUP_STATUS] = ok(told.to_json())
-        await broker._clusters(namesrv, None, True)
+        with pytest.raises(SystemExit, match="1"):
+            await broker._clusters(namesrv, None, True)
         rows = read()
         assert [(row["broker"], row["id"], row["node"], row["role"], row["last"]) for row in rows] == [
             ("a", 0, "n0", "leader", 10),
             ("a", None, "n1", "follower", 9),
-            ("a", None, "n2", "unknown", 0),
+            ("a", None, "n2", "unknown", None),
             ("foreign", 0, None, None, None),
         ]
-        await broker._clusters(namesrv, None, False)
+        with pytest.raises(SystemExit, match="1"):
+            await broker._clusters(namesrv, None, False)
         table = capsys.readouterr().out
         assert "leader" in table
         assert "master" in table

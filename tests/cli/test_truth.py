@@ -173,10 +173,10 @@ def says(output: str, expected: str) -> bool:
     return re.search(".*".join(re.escape(words(part)) for part in expected.split("...")), words(output)) is not None
 
 
-def ours(form: str, words: list[str]) -> str:
-    """What `trimq admin` prints, or why it failed."""
+def ours(form: str, words: list[str], partly: bool = False) -> str:
+    """What `trimq admin` prints, or why it failed. `partly`: replicas may be down."""
     result = CliRunner().invoke(admin, words + ["--json"] * (form == "json"), catch_exceptions=False)
-    if result.exit_code:
+    if result.exit_code and not (partly and "is unknown: no response" in result.stderr):
         return f"failed:{result.output}".replace(" ", "_")
     return json.dumps(json.loads(result.stdout)) if form == "json" else result.stdout
 

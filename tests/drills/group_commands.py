@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -19,7 +20,8 @@ from trimq.testing.local_cluster import LocalCluster
 async def walk(cluster: LocalCluster, form: str) -> None:
     async def step(line: str, text: str, as_json: str, *, soon: bool = False) -> None:
         words, until = [*line.split(), "-n", cluster.namesrv_address], trio.current_time() + HANG_S * soon
-        while not says(output := await trio.to_thread.run_sync(ours, form, words), text if form == "text" else as_json):
+        run = partial(ours, form, words, partly=True)
+        while not says(output := await trio.to_thread.run_sync(run), text if form == "text" else as_json):
             assert trio.current_time() < until, f"{line}:\n{output}"
             await trio.sleep(0.2)
         print(f"{form}: {line}")

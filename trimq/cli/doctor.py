@@ -1,32 +1,34 @@
 """`trimq doctor`: what is wrong with a cluster, how one sees it, and what to do next.
 
 Everything is asked of the servers through the requests of `trimq admin`. The rules are functions of what was answered.
+A check that could not be made is a finding with the state `unknown`, so no findings means that all checks passed.
 """
 
 from __future__ import annotations
 
 import ipaddress
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from statistics import median
+from typing import Literal
 
 import click
 
 from trimq.cli.admin.consumer import Summary, connected, progress_at, summaries
 from trimq.cli.admin.group import GroupView, statuses
-from trimq.cli.admin.session import Session, in_parallel, open_session
+from trimq.cli.admin.session import Session, all_groups, in_parallel, open_session
 from trimq.cli.output import json_option, namesrv_option, print_json, run_async
 from trimq.env import Clock
-from trimq.errors import BrokerError, Disconnected, TrimqError
+from trimq.errors import BrokerError, Denied, TrimqError, first_cause
 from trimq.message.names import is_system_group
 from trimq.remoting.system import SystemClock
 from trimq.wire.body.heartbeat import MQ
-from trimq.wire.body.route import BrokerData, KVTable
+from trimq.wire.body.route import ClusterInfo, KVTable
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.body.stats import TimeSpans
-from trimq.wire.codes import RequestCode
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import TimeSpanHeader
 
 __all__ = [
@@ -61,13 +63,31 @@ class Finding:
     """How one sees it."""
     next: str
     """What to do."""
+    state: Literal["unhealthy", "unknown"] = "unhealthy"
+    """`unknown`: a check could not be made, so there may or may not be a fault."""
+
+
+def _unchecked(subject: str, error: BaseException) -> Finding:
+    denied = isinstance(error, Denied) or (isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION)
+    advice = "set TRIMQ_USER and TRIMQ_SECRET to an account that has the right --look"
+    retry = "fix the cause, then run trimq doctor again"
+    return Finding(f"{subject} could not be checked", str(error), advice if denied else retry, "unknown")
+
+
+async def _checked(subject: str, check: Awaitable[list[Finding]]) -> list[Finding]:
+    """The findings of a check, or the finding that it failed."""
+    try:
+        return await check
+    except* TrimqError as errors:
+        failure = _unchecked(subject, first_cause(errors))
+    return [failure]
 
 
 @click.command("doctor")
 @namesrv_option
 @json_option
 def doctor(namesrv: str, as_json: bool) -> None:
-    """Look for what is wrong. Exit status 1 when something is."""
+    """Look for what is wrong. Exit status 1 when something is, or when something could not be checked."""
     run_async(partial(_doctor, namesrv, as_json))
 
 
@@ -77,7 +97,7 @@ async def _doctor(namesrv: str, as_json: bool) -> None:
         print_json([asdict(each) for each in findings])
     else:
         for each in findings:
-            click.echo(f"{each.what}\n  {each.seen}\n  next: {each.next}\n")
+            click.echo(f"{each.state}: {each.what}\n  {each.seen}\n  next: {each.next}\n")
         if not findings:
             click.echo("nothing is wrong")
     if findings:
@@ -92,40 +112,80 @@ async def examine(namesrv: str) -> list[Finding]:
 
 async def examine_with(session: Session, clock: Clock) -> list[Finding]:
     """The same, asked through this session by somebody with this clock."""
-    brokers = [broker for _, broker in sorted((await session.cluster()).brokerAddrTable.items())]
+    return await _checked("the cluster", _examine(session, clock))
+
+
+async def _examine(session: Session, clock: Clock) -> list[Finding]:
+    info = await session.cluster()
+    found = await _of_name_servers(session, info)
+    found += [
+        Finding(
+            f"{name} is down",
+            f"all its replicas have left the name server, the last one at {', '.join(broker.brokerAddrs.values())}",
+            f"start it; if it is gone for good, trimq admin group remove -g {name} --force --yes",
+        )
+        for name, broker in info.missing.items()
+    ]
+    brokers = [broker for broker in all_groups(info) if broker.brokerName in info.brokerAddrTable]
     if not brokers:
         nobody = "the name server has no broker"
-        return [Finding("no broker is registered", nobody, "start brokers whose namesrvAddr names this server")]
-    groups = [group for group in await in_parallel(brokers, partial(_group, session)) if group is not None]
-    found = [finding for group in groups for finding in of_group(group)]
-    found += of_machines(await _machines(session, groups, clock))
-    leaders = [group.addresses[0] for group in groups if group.leader is not None]
+        return [*found, Finding("no broker is registered", nobody, "start brokers whose namesrvAddr names this server")]
+    groups = await in_parallel(brokers, partial(statuses, session))
+    found += [finding for group in groups for finding in of_group(group)]
+    found += await _of_hosts(session, groups, clock)
+    leaders = {group.name: group.addresses[0] for group in groups if group.leader is not None or group.foreign}
     if leaders:
-        consumers = await summaries(session)
-        found += of_consumers(consumers)
-        late = [each for each in consumers if each.behind and each.consumers and not is_system_group(each.group)]
-        found += [finding for each in await in_parallel(late, partial(_standing, session, clock)) for finding in each]
-        found += await _of_doors(session, [addr for group in groups for addr in group.addresses], leaders[0])
+        found += await _checked("consumer groups", _of_consumer_groups(session, clock, leaders))
+    if ours := [group for group in groups if group.leader is not None]:
+        addresses = [address for group in ours for address in group.addresses]
+        found += await _checked("accounts", _of_doors(session, addresses, ours[0].addresses[0]))
     return found
 
 
-async def _group(session: Session, broker: BrokerData) -> GroupView | None:
-    """None: brokers of Apache's, which know nothing of replica groups."""
-    group = await statuses(session, broker)
-    if group.replicas is None:
-        for address in group.addresses:
-            try:
-                await session.ask(address, RequestCode.GROUP_STATUS)
-            except BrokerError:
-                return None
-            except Disconnected:
-                continue
-    return group
+async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding]:
+    """Clients pick any name server, so each has to respond and to know every replica group."""
+
+    async def registered(address: str) -> set[str] | TrimqError:
+        try:
+            answer = await session.ask(address, RequestCode.GET_BROKER_CLUSTER_INFO)
+            return set(ClusterInfo.from_json(answer.body).brokerAddrTable)
+        except TrimqError as error:
+            return error
+
+    tables = dict(zip(session.namesrvs, await in_parallel(session.namesrvs, registered), strict=True))
+    known = set(first.brokerAddrTable).union(*(table for table in tables.values() if isinstance(table, set)))
+    found = []
+    for address, table in tables.items():
+        if isinstance(table, TrimqError):
+            advice = "start it, or remove it from the list of name servers"
+            found.append(Finding(f"name server {address} does not answer", table.message, advice))
+        elif lacking := ", ".join(sorted(known - table)):
+            seen = "another name server has it, so clients get different routes"
+            advice = "list every name server in the namesrvAddr of every broker"
+            found.append(Finding(f"name server {address} does not know {lacking}", seen, advice))
+    return found
+
+
+async def _of_consumer_groups(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
+    """Check them at these replica groups; each of the others has a finding of its own."""
+    consumers = await summaries(session, leaders=leaders)
+    late = [each for each in consumers if each.behind and each.consumers and not is_system_group(each.group)]
+    stalled = await in_parallel(late, partial(_standing, session, clock, leaders))
+    return [*of_consumers(consumers), *(finding for each in stalled for finding in each)]
 
 
 def of_group(group: GroupView) -> Iterator[Finding]:
     """What is wrong with a replica group."""
     look = f"trimq admin group list  # {group.name}"
+    if group.foreign:
+        seen = "Apache's brokers do not report the state of their replicas"
+        yield Finding(f"{group.name} could not be checked", seen, f"trimq admin haStatus -b {group.name}", "unknown")
+        return
+    if refusals := group.refusals:
+        subject = group.name if group.replicas is None else f"{group.name} at {', '.join(refusals)}"
+        yield _unchecked(subject, group.errors[min(refusals)])
+        if group.replicas is None:
+            return
     if group.replicas is None:
         yield Finding(
             f"no replica of {group.name} answers",
@@ -134,6 +194,7 @@ def of_group(group: GroupView) -> Iterator[Finding]:
         )
         return
     silent = [node for node, replica in sorted(group.replicas.items()) if not replica.pid]
+    silent = [node for node in silent if group.replicas[node].addr not in refusals]
     if group.leader is None:
         count = f"{len(silent)} of {len(group.replicas)} replicas do not answer: {', '.join(silent)}"
         seen = count if silent else "all replicas answer: an election may be under way"
@@ -170,14 +231,14 @@ class Machine:
     """Its clock against the one here."""
 
 
-async def _machines(session: Session, groups: Sequence[GroupView], clock: Clock) -> list[Machine]:
-    async def ask(place: tuple[str, str, str]) -> Machine | None:
+async def _of_hosts(session: Session, groups: Sequence[GroupView], clock: Clock) -> list[Finding]:
+    async def ask(place: tuple[str, str, str]) -> Machine | Finding:
         group, node, address = place
         asked = clock.wall_ms()
         try:
             answer = await session.ask(address, RequestCode.GET_BROKER_RUNTIME_INFO)
-        except TrimqError:
-            return None  # it is among those that do not answer
+        except TrimqError as error:
+            return _unchecked(f"{node} ({group})", error)
         figures = KVTable.from_json(answer.body).table
         here_ms = (asked + clock.wall_ms()) // 2
         return Machine(f"{node} ({group})", group, figures, int(figures.get("clockMs", here_ms)) - here_ms)
@@ -188,7 +249,9 @@ async def _machines(session: Session, groups: Sequence[GroupView], clock: Clock)
         for node, replica in sorted((group.replicas or {}).items())
         if replica.pid and replica.addr
     ]
-    return [machine for machine in await in_parallel(places, ask) if machine is not None]
+    results = await in_parallel(places, ask)
+    machines = [each for each in results if isinstance(each, Machine)]
+    return [*(each for each in results if isinstance(each, Finding)), *of_machines(machines)]
 
 
 def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
@@ -230,18 +293,19 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
         )
 
 
-async def _standing(session: Session, clock: Clock, group: Summary) -> list[Finding]:
+async def _standing(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
     """Members of a late consumer group that hold messages and finish none."""
     found: list[Finding] = []
-    for address in (await session.leaders()).values():
+    for address in leaders.values():
         people = await connected(session, group.group, address)
         waiting = await _waiting(session, group.group, address) if people is not None else {}
         for member in (people[0].connectionSet if people is not None and waiting else [])[:ASKED_MAX]:
             ext = {"consumerGroup": group.group, "clientId": member.clientId, "jstackEnable": "false"}
             try:
                 answer = await session.ask(address, RequestCode.GET_CONSUMER_RUNNING_INFO, ext)
-            except TrimqError:
-                continue  # not every client can say
+            except TrimqError as error:  # its group's messages have waited for long, and it may be the cause
+                found.append(_unchecked(f"{member.clientId} ({group.group})", error))
+                continue
             info = ConsumerRunningInfo.from_json(answer.body)
             found += of_member(group.group, member.clientId, info, waiting, clock.wall_ms())
     return found
@@ -253,11 +317,9 @@ async def _waiting(session: Session, group: str, address: str) -> dict[MQ, int]:
     stats = await progress_at(session, group, "", address)
     for topic in sorted({mq.topic for mq in stats.offsetTable}) if stats is not None else ():
         ext = TimeSpanHeader(topic=topic, group=group).to_ext()
-        try:
-            answer = await session.ask(address, RequestCode.QUERY_CONSUME_TIME_SPAN, ext)
-        except TrimqError:
-            continue
-        spans = TimeSpans.from_json(answer.body).consumeTimeSpanSet
+        ok = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
+        answer = await session.ask(address, RequestCode.QUERY_CONSUME_TIME_SPAN, ext, ok=ok)
+        spans = TimeSpans.from_json(answer.body).consumeTimeSpanSet if answer.code == ResponseCode.SUCCESS else ()
         found |= {span.messageQueue: span.delayTime for span in spans if span.delayTime > STANDS_MS}
     return found
 
@@ -303,11 +365,10 @@ async def _of_doors(session: Session, addresses: Sequence[str], leader: str) -> 
     open_to_others = [each for each in addresses if not _is_loopback(each)]
     if not open_to_others:
         return []
-    try:
-        users = await session.ask(leader, RequestCode.AUTH_LIST_USER)
-    except BrokerError:
-        return []  # who must log in, or is no admin, is told so
-    if users.body not in (b"", b"[]"):
+    users = await session.ask(leader, RequestCode.AUTH_LIST_USER, ok=(ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION))
+    # Only a broker without accounts refuses this request because it came from another machine.
+    refused_by_account = users.code != ResponseCode.SUCCESS and "adminAllowFrom" not in users.remark
+    if refused_by_account or users.body not in (b"", b"[]"):
         return []
     return [
         Finding(

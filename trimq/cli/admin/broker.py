@@ -11,11 +11,12 @@ from typing import Any
 
 import click
 
-from trimq.cli.admin.group import statuses
+from trimq.cli.admin.group import GroupView, require_observed, statuses
 from trimq.cli.admin.session import (
     Changes,
     Replica,
     Session,
+    all_groups,
     broker_option,
     cluster_option,
     in_parallel,
@@ -25,7 +26,7 @@ from trimq.cli.admin.session import (
     tell_each,
 )
 from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async
-from trimq.errors import TrimqError
+from trimq.errors import BrokerError, TrimqError
 from trimq.wire.body.route import BrokerData, KVTable
 from trimq.wire.body.stats import EpochEntryCache, HARuntimeInfo
 from trimq.wire.codes import RequestCode
@@ -290,7 +291,7 @@ add_write = _write_permission(
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One replica. Fields after `address` are None where the broker does not tell them (it is not ours)."""
+    """One replica. Fields after `address` are None where the broker did not report them."""
 
     cluster: str
     broker: str
@@ -314,16 +315,16 @@ def cluster_list(namesrv: str, cluster: str | None, as_json: bool) -> None:
     """Brokers, who leads, how far each replica is.
 
     `last`, `commit` and `dispatched` are log indexes; a replica without an id is known to its group but not registered.
+    Exit status 1 if a replica's state is unknown.
     """
     run_async(partial(_clusters, namesrv, cluster, as_json))
 
 
 async def _clusters(namesrv: str, cluster: str | None, as_json: bool) -> None:
     async with open_session(namesrv) as session:
-        info = await session.cluster(cluster)
-        brokers = [b for _, b in sorted(info.brokerAddrTable.items()) if cluster in (None, b.cluster)]
-        groups = await in_parallel(brokers, partial(_rows, session))
-    rows = [row for group in groups for row in group]
+        brokers = all_groups(await session.cluster(cluster), cluster)
+        views = await in_parallel(brokers, partial(statuses, session))
+    rows = [row for broker, view in zip(brokers, views, strict=True) for row in _rows(broker, view)]
     if as_json:
         print_json([asdict(row) for row in rows])
     elif not rows:
@@ -339,6 +340,7 @@ async def _clusters(namesrv: str, cluster: str | None, as_json: bool) -> None:
                     if r.cluster == name
                 ],
             )
+    require_observed(views)
 
 
 def _role(row: Row) -> str | None:
@@ -347,9 +349,8 @@ def _role(row: Row) -> str | None:
     return row.role or ("master" if row.id == 0 else "slave")
 
 
-async def _rows(session: Session, broker: BrokerData) -> list[Row]:
+def _rows(broker: BrokerData, view: GroupView) -> list[Row]:
     """The replicas of a group as each tells of itself; only their addresses where nobody does (they are not ours)."""
-    replicas = (await statuses(session, broker)).replicas or {}
     ids = {addr: broker_id for broker_id, addr in broker.brokerAddrs.items()}
     rows = [
         Row(
@@ -359,12 +360,15 @@ async def _rows(session: Session, broker: BrokerData) -> list[Row]:
             replica.addr,
             node,
             replica.role,
-            replica.ready,
-            replica.term,
-            replica.last,
-            replica.commit,
-            replica.dispatched,
+            *(
+                (None, None, None, None, None)
+                if replica.role == "unknown"
+                else (replica.ready, replica.term, replica.last, replica.commit, replica.dispatched)
+            ),
         )
-        for node, replica in sorted(replicas.items())
+        for node, replica in sorted((view.replicas or {}).items())
     ]
-    return rows + [Row(broker.cluster, broker.brokerName, i, addr) for addr, i in sorted(ids.items())]
+    for address, broker_id in sorted(ids.items()):
+        apache = view.foreign and isinstance(view.errors.get(address), BrokerError)
+        rows.append(Row(broker.cluster, broker.brokerName, broker_id, address, role=None if apache else "unknown"))
+    return rows

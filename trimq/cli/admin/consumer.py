@@ -190,9 +190,14 @@ async def _all(namesrv: str, topic: str | None, as_json: bool) -> None:
             click.echo(f"warning: {row.group}: {warning}", err=True)
 
 
-async def summaries(session: Session, topic: str | None = None) -> list[Summary]:
-    """All consumer groups, by name; with a topic, their progress is that in this topic."""
-    leaders = await session.leaders()
+async def summaries(
+    session: Session, topic: str | None = None, *, leaders: Mapping[str, str] | None = None
+) -> list[Summary]:
+    """All consumer groups, by name; with a topic, their progress is that in this topic.
+
+    `leaders` limits the result to these replica groups.
+    """
+    leaders = leaders or await session.leaders(topic=topic or "")
     groups = await groups_by_broker(session, leaders)
 
     async def one(group: str) -> Summary:
@@ -214,7 +219,7 @@ async def summaries(session: Session, topic: str | None = None) -> list[Summary]
     return await in_parallel(groups, one)
 
 
-async def groups_by_broker(session: Session, leaders: dict[str, str]) -> dict[str, list[str]]:
+async def groups_by_broker(session: Session, leaders: Mapping[str, str]) -> dict[str, list[str]]:
     """Consumer group to the broker names that know it, sorted by group."""
 
     async def one(addr: str) -> list[str]:

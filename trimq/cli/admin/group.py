@@ -13,18 +13,19 @@ Each command finds the group's replicas through the name servers and asks whiche
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any
 
 import click
 import trio
+from msgspec import structs
 
 from trimq.cli import Entry, LazyGroup
-from trimq.cli.admin.session import Session, in_parallel, open_session
-from trimq.cli.output import json_option, namesrv_option, print_json, print_table, progress, run_async
-from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, ProtocolError
+from trimq.cli.admin.session import Session, all_groups, in_parallel, open_session
+from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, progress, run_async
+from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError
 from trimq.typed_values import name_servers
 from trimq.wire.body.group import GroupStatus, ReplicaStatus
 from trimq.wire.body.route import BrokerData
@@ -55,6 +56,7 @@ __all__ = [
     "promote",
     "promote_learner",
     "remove_replica",
+    "require_observed",
     "set_strategy",
     "statuses",
     "transfer",
@@ -82,19 +84,53 @@ class GroupView:
     leader: str | None = None
     replicas: Mapping[str, ReplicaStatus] | None = None
     """By node id; each replica that answers describes itself. None: nobody answers, or it is not ours."""
+    errors: Mapping[str, TrimqError] = field(default_factory=dict)
+    """By address: why a replica's status could not be read."""
+
+    @property
+    def foreign(self) -> bool:
+        """True for Apache's brokers, which have no status request."""
+        return self.replicas is None and any(map(_is_unsupported, self.errors.values()))
+
+    @property
+    def refusals(self) -> dict[str, str]:
+        """By address: the reason given by replicas that run but refused to report their status."""
+        return {
+            address: error.remark if isinstance(error, BrokerError) else error.message
+            for address, error in self.errors.items()
+            if not isinstance(error, Disconnected) and not _is_unsupported(error)
+        }
+
+
+def _is_unsupported(error: TrimqError) -> bool:
+    return isinstance(error, BrokerError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
+
+
+def require_observed(views: Iterable[GroupView]) -> None:
+    """End the command with status 1 if the state of any replica is unknown."""
+    reasons: dict[str, list[str]] = {}
+    for view in views:
+        for address, error in view.errors.items():
+            if not _is_unsupported(error):
+                reasons.setdefault(view.refusals.get(address, "no response"), []).append(f"{view.name} at {address}")
+        for node, replica in (view.replicas or {}).items():
+            if not replica.addr:
+                reasons.setdefault("its address is not known", []).append(f"{node} of {view.name}")
+    if reasons:
+        fail("; ".join(f"the state of {', '.join(places)} is unknown: {why}" for why, places in reasons.items()))
 
 
 async def find_group(session: Session, name: str) -> GroupView:
-    """Raises `NoRoute` when no live broker has the group."""
+    """Raises `NoRoute` when the name server does not know the group."""
     (broker,) = await _registered(session, name)
     return await statuses(session, broker)
 
 
 async def _registered(session: Session, name: str | None) -> list[BrokerData]:
     """All groups by name, or only this one. Raises `NoRoute` when it is not registered."""
-    groups = (await session.cluster()).brokerAddrTable
+    groups = {each.brokerName: each for each in all_groups(await session.cluster())}
     if name is None:
-        return [each for _, each in sorted(groups.items())]
+        return list(groups.values())
     if name not in groups:
         known = ", ".join(sorted(groups)) or "none"
         raise NoRoute(f"no replica of group {name} is registered", advice=f"registered groups: {known}")
@@ -104,29 +140,32 @@ async def _registered(session: Session, name: str | None) -> list[BrokerData]:
 async def statuses(session: Session, broker: BrokerData) -> GroupView:
     """Ask every replica how it is; those that no name server knows too."""
     addresses = tuple(addr for _, addr in sorted(broker.brokerAddrs.items()))
-    ask = partial(_status, session, name=broker.brokerName)
-    told = [said for said in await in_parallel(addresses, ask) if said is not None]
+    told: list[GroupStatus] = []
+    errors: dict[str, TrimqError] = {}
+
+    async def ask(addr: str) -> GroupStatus | None:
+        try:
+            answer = await session.ask(addr, RequestCode.GROUP_STATUS, {"group": broker.brokerName})
+            return GroupStatus.from_json(answer.body)
+        except (Disconnected, BrokerError, ProtocolError) as error:
+            errors[addr] = error
+            return None
+
+    told += filter(None, await in_parallel(addresses, ask))
     members = {each.addr for said in told for each in said.replicas.values() if each.addr} - set(addresses)
-    told += [said for said in await in_parallel(sorted(members), ask) if said is not None]
+    told += filter(None, await in_parallel(sorted(members), ask))
+    errors = dict(sorted(errors.items()))
     if not told:
-        return GroupView(broker.brokerName, broker.cluster, addresses)
+        return GroupView(broker.brokerName, broker.cluster, addresses, errors=errors)
     newest = max(told, key=lambda said: (said.term, said.leader is not None))
-    replicas = dict(newest.replicas)
+    # A replica that did not respond may still be the leader in the others' eyes.
+    replicas = {node: structs.replace(each, role="unknown") for node, each in newest.replicas.items()}
     for said in told:
         own = said.replicas.get(said.answeredBy)
         if own is not None:
             replicas[said.answeredBy] = own
-    return GroupView(
-        broker.brokerName, broker.cluster, (*addresses, *sorted(members)), newest.strategy, newest.leader, replicas
-    )
-
-
-async def _status(session: Session, addr: str, name: str) -> GroupStatus | None:
-    try:
-        answer = await session.ask(addr, RequestCode.GROUP_STATUS, {"group": name})
-        return GroupStatus.from_json(answer.body)
-    except (Disconnected, BrokerError, ProtocolError):
-        return None
+    addresses = (*addresses, *sorted(members))
+    return GroupView(broker.brokerName, broker.cluster, addresses, newest.strategy, newest.leader, replicas, errors)
 
 
 async def own_status(session: Session, addr: str) -> tuple[GroupStatus, ReplicaStatus]:
@@ -275,7 +314,7 @@ class Row:
 @click.option("-g", "--group", help="Only this one.")
 @json_option
 def list_groups(namesrv: str, group: str | None, as_json: bool) -> None:
-    """Replica groups, their replicas, who leads and who lags."""
+    """Replica groups, their replicas, who leads and who lags. Exit status 1 if a replica's state is unknown."""
     run_async(partial(_list, namesrv, group, as_json))
 
 
@@ -285,10 +324,20 @@ async def _list(namesrv: str, group: str | None, as_json: bool) -> None:
     rows = [row for view in views for row in _rows(view)]
     if as_json:
         print_json([asdict(row) for row in rows])
-        return
+    else:
+        _print_rows(rows)
+    require_observed(views)
+    if foreign := [view.name for view in views if view.foreign]:
+        fail(f"the state of {', '.join(foreign)} is unknown: Apache's brokers do not report it, use clusterList")
+
+
+def _print_rows(rows: list[Row]) -> None:
+    def progress_of(row: Row) -> list[int | None]:
+        return [None] * 3 if row.role == "unknown" else [row.term, row.last, row.behind_bytes]
+
     print_table(
         ["group", "strategy", "node", "kind", "role", "term", "last", "behind", "address"],
-        [[r.group, r.strategy, r.node, r.kind, r.role, r.term, r.last, r.behind_bytes, r.address] for r in rows],
+        [[r.group, r.strategy, r.node, r.kind, r.role, *progress_of(r), r.address] for r in rows],
     )
     for r in rows:
         if r.detail:
@@ -308,7 +357,9 @@ def _rows(view: GroupView) -> list[Row]:
             _role(each),
             each.term,
             each.last,
-            max(0, leader.lastPosition - each.lastPosition) if leader is not None and each.lastPosition else None,
+            max(0, leader.lastPosition - each.lastPosition)
+            if leader and leader.lastPosition and each.lastPosition
+            else None,
             each.addr,
             each.peer,
             each.uuid,

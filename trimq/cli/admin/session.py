@@ -14,7 +14,7 @@ import click
 import trio
 
 from trimq.cli.output import fail, print_json
-from trimq.errors import BrokerError, Disconnected, NoRoute, TrimqError
+from trimq.errors import BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.remoting.address_page import fetch_addresses, is_page
 from trimq.remoting.client import SCHEMES, RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import TrioNetwork
@@ -22,13 +22,14 @@ from trimq.typed_values import name_servers
 from trimq.wire.body.route import BrokerData, ClusterInfo, TopicList, TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.route import GetRouteHeader
+from trimq.wire.headers.route import ClusterInfoHeader, GetRouteHeader
 from trimq.wire.signature import Credentials
 
 __all__ = [
     "Changes",
     "Replica",
     "Session",
+    "all_groups",
     "ask_before_deleting",
     "broker_option",
     "cluster_option",
@@ -43,6 +44,9 @@ __all__ = [
 
 
 ANSWER_S = 5.0
+ELECTION_S = 2.0
+"""How long a request waits for a replica group to elect a leader."""
+POLL_S = 0.2
 IN_PARALLEL_MAX = 64
 
 T = TypeVar("T")
@@ -66,7 +70,12 @@ class Session:
     async def ask(
         self, addr: str, code: int, ext: Mapping[str, str] | None = None, body: bytes = b"", *, ok: Iterable[int] = (0,)
     ) -> Command:
-        """One request to one server. Raises `Disconnected`, or `BrokerError` for an answer that is not in `ok`."""
+        """Send one request to a server's address, or to the leader of the replica group named `addr`.
+
+        Raises `Disconnected`, `NoRoute` if the group has no leader, or `BrokerError` for a code that is not in `ok`.
+        """
+        if ":" not in addr and addr not in self.namesrvs:
+            addr = await self._wait_for_leader(addr)
         try:
             with trio.fail_after(ANSWER_S):
                 answer = await self._client.invoke(addr, Command(code=code, ext=dict(ext or {}), body=body))
@@ -75,6 +84,38 @@ class Session:
         if answer.code not in ok:
             raise BrokerError(answer.code, answer.remark, address=addr)
         return answer
+
+    async def _wait_for_leader(self, group: str) -> str:
+        deadline = trio.current_time() + ELECTION_S
+        while True:
+            broker = (await self.cluster()).brokerAddrTable.get(group)
+            if broker is None:
+                raise group_is_down(group)
+            if address := leader_of(broker):
+                return address
+            if trio.current_time() >= deadline:
+                raise NoRoute(f"replica group {group} has no leader", advice="trimq doctor shows why")
+            await trio.sleep(POLL_S)
+
+    async def ask_optional(self, addr: str, code: int, ext: Mapping[str, str]) -> Command | None:
+        """`ask`, but None if the broker has nothing under the requested name.
+
+        RocketMQ uses the generic error code for that, as 4.x does for a refused login, so the remark decides.
+        """
+        try:
+            return await self.ask(addr, code, ext)
+        except BrokerError as error:
+            absent = error.code == ResponseCode.SYSTEM_ERROR and "not exist" in error.remark
+            if absent or error.code == ResponseCode.CONSUMER_NOT_ONLINE:
+                return None
+            raise
+
+    async def sees_everything(self, addr: str) -> bool:
+        """False if this broker's lists hold only what the account has rights for."""
+        ok = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+        if not self.logged_in:
+            return True
+        return (await self.ask(addr, RequestCode.GROUP_STATUS, ok=ok)).code != ResponseCode.NO_PERMISSION
 
     @property
     def namesrvs(self) -> list[str]:
@@ -102,9 +143,13 @@ class Session:
         reason = "; ".join(failures) or "no address was given"
         raise NoRoute(f"no name server answers: {reason}", advice="start one, or give its address with -n HOST:PORT")
 
-    async def cluster(self, name: str | None = None) -> ClusterInfo:
-        """All replica groups and their addresses. Raises `NoRoute` when a cluster is named that does not exist."""
-        info = ClusterInfo.from_json((await self.ask_namesrv(RequestCode.GET_BROKER_CLUSTER_INFO)).body)
+    async def cluster(self, name: str | None = None, *, topic: str = "") -> ClusterInfo:
+        """All replica groups and their addresses. Raises `NoRoute` when a cluster is named that does not exist.
+
+        With a `topic`, only groups that had it count as missing.
+        """
+        ext = ClusterInfoHeader(missing=True, topic=topic).to_ext()
+        info = ClusterInfo.from_json((await self.ask_namesrv(RequestCode.GET_BROKER_CLUSTER_INFO, ext)).body)
         if name is not None and name not in info.clusterAddrTable:
             known = ", ".join(sorted(info.clusterAddrTable)) or "none"
             raise NoRoute(f"there is no cluster {name}", advice=f"known clusters: {known}")
@@ -122,15 +167,31 @@ class Session:
         answer = await (asked or self.ask_namesrv(RequestCode.GET_ROUTEINFO_BY_TOPIC, ext, ok=ok))
         return TopicRouteData.from_json(answer.body) if answer.code == ResponseCode.SUCCESS else None
 
-    async def leaders(self, cluster: str | None = None) -> dict[str, str]:
-        """Broker name to the address of its leader, sorted. Raises `NoRoute` when there is none at all."""
-        info = await self.cluster(cluster)
-        brokers = [b for _, b in sorted(info.brokerAddrTable.items()) if cluster is None or b.cluster == cluster]
-        found = {broker.brokerName: addr for broker in brokers if (addr := leader_of(broker)) is not None}
-        if not found:
-            known = ", ".join(broker.brokerName for broker in brokers) or "none registered"
+    async def leaders(self, cluster: str | None = None, *, topic: str = "") -> dict[str, str]:
+        """Replica group to the address of its leader, sorted. Raises `NoRoute` when there is no leader at all.
+
+        A group that is down or has no leader maps to its own name, for which `ask` raises: leaving it out would make a
+        partial result look complete. With a `topic`, groups that are down and did not have it are left out.
+        """
+        info = await self.cluster(cluster, topic=topic)
+        live = {name: leader_of(broker) for name, broker in info.brokerAddrTable.items()}
+        names = [broker.brokerName for broker in all_groups(info, cluster)]
+        if not any(live.get(name) for name in names):
+            known = ", ".join(names) or "none registered"
             raise NoRoute(f"no broker leads (brokers: {known})", advice="start brokers, or wait for an election")
-        return found
+        return {name: live.get(name) or name for name in names}
+
+    async def require_all(self, cluster: str | None = None, *, topic: str = "") -> None:
+        """Raise `NoRoute` if a replica group is down, since the name server's routes then lack its queues."""
+        missing = (await self.cluster(topic=topic)).missing
+        if down := [name for name, broker in missing.items() if cluster in (None, broker.cluster)]:
+            raise group_is_down(*down)
+
+
+def all_groups(info: ClusterInfo, cluster: str | None = None) -> list[BrokerData]:
+    """Replica groups by name, including those that are down, with their last known address."""
+    groups = sorted((info.missing | info.brokerAddrTable).items())
+    return [broker for _, broker in groups if cluster in (None, broker.cluster)]
 
 
 async def in_parallel(items: Iterable[T], work: Callable[[T], Awaitable[V]]) -> list[V]:
@@ -191,7 +252,7 @@ def ask_before_deleting(what: str) -> None:
         fail("nothing was deleted (--yes deletes without a question)")
 
 
-async def leaders(session: Session, cluster: str | None, broker: str | None) -> dict[str, str]:
+async def leaders(session: Session, cluster: str | None, broker: str | None, *, topic: str = "") -> dict[str, str]:
     """Broker name to address of those who are to be told. Raises `NoRoute` where the options name none."""
     if broker is not None and ":" in broker:
         return {broker: broker}
@@ -204,14 +265,14 @@ async def leaders(session: Session, cluster: str | None, broker: str | None) -> 
         clusters = sorted((await session.cluster()).clusterAddrTable)
         if len(clusters) > 1:
             raise NoRoute(f"there are {len(clusters)} clusters: {', '.join(clusters)}", advice="choose one with -c")
-    return await session.leaders(cluster)
+    return await session.leaders(cluster, topic=topic)
 
 
 async def replicas(session: Session, cluster: str | None, broker: str | None) -> list[Replica]:
     """Everybody who can tell of itself, of all clusters when none is named. Raises `NoRoute` where nobody is meant."""
     if broker is not None and ":" in broker:
         return [Replica(broker, None, broker)]
-    known = (await session.cluster(cluster)).brokerAddrTable
+    known = {each.brokerName: each for each in all_groups(await session.cluster(cluster))}
     found = sorted(
         Replica(name, number, address)
         for name, each in known.items()

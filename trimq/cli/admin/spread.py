@@ -16,7 +16,7 @@ import trio
 from trimq.cli.admin.session import Session, cluster_option, leader_of, open_session
 from trimq.cli.admin.topic import queue_offsets
 from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async
-from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute
+from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
 from trimq.wire.body.base import decode_body
@@ -278,7 +278,14 @@ class Drain:
 
 async def remove_group(session: Session, group: str, *, force: bool = False, preview: bool = False) -> list[str]:
     """Close the replicas of a drained group, and wait until the routes are without it. Says what stays of each."""
-    known = (await session.cluster()).brokerAddrTable
+    info = await session.cluster()
+    known = info.brokerAddrTable
+    if group in info.missing:
+        if not force:
+            raise group_is_down(group)
+        if not preview:
+            await _forget(session, group)
+        return [f"{group} is down: the name servers stop reporting it, and its files stay where they are"]
     if group not in known:
         raise NoRoute(f"there is no replica group {group}", advice=f"known: {', '.join(known)}")
     addresses = [address for _, address in sorted(known[group].brokerAddrs.items(), reverse=True)]  # the leader last
@@ -300,8 +307,16 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
     with trio.move_on_after(GONE_S):
         while group in (await session.cluster()).brokerAddrTable:  # noqa: ASYNC110  (another process)
             await trio.sleep(AGAIN_S)
+        if group in (await session.cluster()).missing:
+            await _forget(session, group)
         return stays
     raise BadRequest(f"{group} is still in the routes", advice="a replica may have come back: repeat with --force")
+
+
+async def _forget(session: Session, group: str) -> None:
+    ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)  # such name servers never remembered it
+    for address in session.namesrvs:
+        await session.ask(address, RequestCode.FORGET_GROUP, {"brokerName": group}, ok=ok)
 
 
 @click.group("topic")
@@ -438,7 +453,11 @@ def drain(namesrv: str, group: str, to: Sequence[str], wait: float, yes: bool, a
 @click.command("remove")
 @namesrv_option
 @click.option("-g", "--group", required=True, metavar="NAME", help="The replica group (brokerName).")
-@click.option("--force", is_flag=True, help="Do not check that it is drained: for replicas that a removal has missed.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Do not check that it is drained: for a group that is down for good, or replicas that a removal has missed.",
+)
 @_yes
 @json_option
 def remove(namesrv: str, group: str, force: bool, yes: bool, as_json: bool) -> None:
