@@ -73,6 +73,10 @@ class GroupHost(Protocol):
 
     def role_changed(self, change: RoleChange) -> None: ...
 
+    def respond(self, core: RaftCore) -> None:
+        """A leader's marks moved. Called before `advanced`, and before any peer or the disk can learn of it."""
+        ...
+
     def advanced(self, core: RaftCore) -> None:
         """At least one of the core's marks moved: `commit`, `acknowledged`, `durable`."""
         ...
@@ -497,8 +501,11 @@ class RaftGroup:
         ready = core.ready()
         if ready.membership is not None or not core.plain:
             self._writer.sync = core.rules.wants_sync(core)
+        advanced = written or ready.committed is not None or ready.acknowledged
+        if advanced and core.role is Role.LEADER and ready.role is None:
+            self._host.respond(core)
         self._route(ready)
-        if written or ready.committed is not None or ready.acknowledged:
+        if advanced:
             self._host.advanced(core)
         self._tell(ready)
 

@@ -4,7 +4,11 @@ A message crosses the border between `broker` and `raft` three times:
 
 1. **propose**: `Proposals` closes the batch and calls `RaftGroup.propose`.
 2. **write**: the group's writer calls `CommitLog.begin_append`, and is called back when the disk is done.
-3. **committed**: the group calls `Proposals.advanced`, which answers, dispatches, and proposes what came meanwhile.
+3. **committed**: the group calls `Proposals.respond`, then `Proposals.advanced`, which proposes what came meanwhile and
+   dispatches.
+
+Responses go out before the commit index reaches a peer or the disk. The next leader relies on this order to tell a
+retry from a deliberate resend (`broker.replication.resends.TermTails`).
 
 Under Raft an entry is acknowledged in the turn in which commit passes it. Only the very entry that was proposed counts:
 after a change of leader another one may stand at its index. What is overdue after 3 s is UNKNOWN; that is looked at in
@@ -65,6 +69,8 @@ class Proposals:
         self.commit = 0
         """Index of the newest entry that is known to be committed."""
         self._commit_end = 0
+        self._responded = 0
+        """Master-slave: the producers of all entries up to this index have had their responses."""
         self._store = store
         self._batches = batches
         self._leading = leading
@@ -176,9 +182,12 @@ class Proposals:
             core.propose(self._take(core), now_ms)
 
     def _take(self, core: RaftCore) -> Sequence[EntryLike]:
+        hint = min(core.commit, self._store.log.durable.index)  # taken for proof that the entry was on a disk
+        if not core.plain and self._batches.unsettled:
+            hint = min(hint, self._responded)  # a master commits entries whose producers still wait for a slave
         entries = self._batches.take(
             end_of(core),
-            min(core.commit, self._store.log.durable.index),  # taken for proof that the entry was on a disk
+            hint,
             trio.current_time(),
             short=not core.plain and self._rules.short(core),
         )
@@ -189,14 +198,20 @@ class Proposals:
 
     def advanced(self, core: RaftCore) -> None:
         """At least one of the core's marks moved."""
+        self.respond(core)
         if self._leading.term and self.group is not None:
-            self._propose(self.group, core)  # first: the disks work while answers are sent
+            self._propose(self.group, core)
+        self.allow_dispatch(core)
+
+    def respond(self, core: RaftCore) -> None:
+        """Respond for the entries that the core's marks have passed."""
         committed = core.commit != self.commit
         if committed or not core.plain:
             self._note_commit(core)
             self.settle(core, self._standing.hint)
             self._moved.note()
-        self.allow_dispatch(core)  # after the answers: somebody waits for these
+            settled = min(self.commit, core.acknowledged) if self._batches.unsettled else self.commit
+            self._responded = max(self._responded, settled)
         if (
             committed
             and not self._trust.whole

@@ -119,6 +119,7 @@ class GroupTurns:
             config.ha,
             self.moved,
         )
+        self.respond = self.proposals.respond
         self.advanced = self.proposals.advanced
         self.rewinding = Rewinding(config.group, store.log, fs)
         self._source = source

@@ -204,12 +204,14 @@ class SimNetwork:
         self._cuts: set[tuple[str, str]] = set()
         self._dark: set[str] = set()
         self._hosts: dict[str, HostNetwork] = {}
+        self._writes_left: dict[str, tuple[int, trio.Event]] = {}
 
     # -- what hosts and faults ask --------------------------------------------------------------------------------
 
     def boot(self, host: str) -> HostNetwork:
         """A new life of a host. What still believed in the old one learns better."""
         self._dark.discard(host)
+        self._writes_left.pop(host, None)
         self._reset_all(host)
         self._hosts[host] = HostNetwork(self, host)
         self._came_back()
@@ -227,6 +229,22 @@ class SimNetwork:
         for pipe in self.pipes:
             if host in (pipe.source, pipe.target):
                 pipe.poke()
+
+    async def mute_after(self, host: str, writes: int) -> None:
+        """Let a host write `writes` more times, then drop all that it writes until it boots again.
+
+        Returns at that moment. Killing the host next models a process that dies between two system calls.
+        """
+        muted = trio.Event()
+        self._writes_left[host] = (writes, muted)
+        try:
+            await muted.wait()
+        finally:
+            if not muted.is_set():
+                self._writes_left.pop(host, None)
+
+    def is_muted(self, host: str) -> bool:
+        return host in self._writes_left and self._writes_left[host][1].is_set()
 
     def cut(self, source: str, target: str) -> None:
         """Lose everything from `source` to `target`."""
@@ -266,6 +284,13 @@ class SimNetwork:
     # -- transport ------------------------------------------------------------------------------------------------
 
     def transmit(self, pipe: _Pipe, data: bytes) -> None:
+        if pipe.source in self._writes_left:
+            left, muted = self._writes_left[pipe.source]
+            if muted.is_set():
+                return
+            self._writes_left[pipe.source] = (left - 1, muted)
+            if left <= 1:
+                muted.set()
         pipe.under_way += len(data)
         if len(data) > 1 and self.rng.random() < 0.02:
             middle = self.rng.randrange(1, len(data))
