@@ -28,6 +28,7 @@ from trimq.grpc.route import Routing
 from trimq.grpc.settings import SettingsOnly
 from trimq.remoting.client import RemotingClient, open_remoting_client
 from trimq.remoting.gateway import Gateway
+from trimq.remoting.request_limits import RequestLimits
 from trimq.remoting.server import Connection, Limits, RemotingServer
 from trimq.remoting.websocket import PORT_OFFSET
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -50,12 +51,13 @@ class NameServer:
 
     def __init__(self, config: NamesrvConfig, kv: KVStore | None) -> None:
         self.processor = Processor(config)
+        self.limits = RequestLimits()
         self._kv_store = kv
         self._kv_send, self._kv_receive = trio.open_memory_channel[tuple[Connection, Command, KVChange]](KV_WAITING_MAX)
 
     def on_frames(self, conn: Connection, frames: Sequence[bytes]) -> None:
         now = trio.current_time()
-        for frame in frames:
+        for frame in self.limits.admitted(conn, frames):
             command = decode(frame)
             if command.is_response:
                 continue  # nobody asked
@@ -124,7 +126,7 @@ class GrpcRequests:
         self._passing = 0
 
     def serve(self, client: Client, frames: Sequence[bytes]) -> None:
-        for command in map(decode, frames):
+        for command in map(decode, self._server.limits.admitted(client, frames)):
             if "bname" not in command.ext:
                 answer = self._server.answer(Request(command, -1, client.peer, trio.current_time(), client.local))
                 assert isinstance(answer, bytes)

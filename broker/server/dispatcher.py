@@ -1,8 +1,9 @@
 """The request dispatcher: which processor serves a request code, where it runs, and what the replica must be for it.
 
 `Dispatcher` is the one way into the broker: the listener and the peer links hand it frames, all of one read pass at
-once. Where accounts are on, `broker.auth.access` takes out what may not be served. The rest is decoded, the code looked
-up, and then one of these things happens:
+once. Requests over a size limit are refused (`trimq.remoting.request_limits`). Where accounts are on,
+`broker.auth.access` takes out what may not be served. The rest is decoded, the code looked up, and then one of these
+things happens:
 
 - a *hot* processor answers synchronously (or hands the request to the intake, which answers on commit);
 - a request only the leader may serve goes on to the leader as the raw frame;
@@ -37,6 +38,7 @@ from broker.server.metrics import Counters
 from broker.server.request import IsLogical, Refused, Request, Typed
 from broker.server.worker_pool import Lane
 from trimq.errors import ProtocolError
+from trimq.remoting.request_limits import RequestLimits
 from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command, decode, encode_response, response_to
@@ -61,7 +63,7 @@ REFUSALS: Mapping[int, str] = MappingProxyType(
         **dict.fromkeys((43, 45, 60), _FOLLOWER),
         61: "what waits for its time is listed by `trimq admin timer list`",
         **dict.fromkeys((100, 101, 102, 103, 104, 106, 205, 206, 216, 217, 219, 224), _NAME_SERVER),
-        **dict.fromkeys((304, 311, 312, 313, 318, 319, 322, 327, 901, 904), _NAME_SERVER),
+        **dict.fromkeys((304, 311, 312, 313, 318, 319, 322, 327, 901, 904, 9035), _NAME_SERVER),
         905: "there is no acting master to tell of: each replica group elects or promotes its leader",
         54: "no answer holds the secrets of accounts: `mqadmin listUser` and `listAcl` show the rest",
         353: "reading cannot be forbidden per topic yet: switch consumeEnable of the group off (updateSubGroup)",
@@ -188,6 +190,7 @@ class Dispatcher:
         self._answered = answered
         self._counters = counters
         self._access = access
+        self._limits = RequestLimits()
         self.requests = 0
         self.refused = 0
         self.busy = 0
@@ -224,7 +227,9 @@ class Dispatcher:
 
     def _serve(self, reply: ReplyTo, frames: Sequence[bytes], *, forwarded: bool) -> bool:
         self.requests += len(frames)
-        logged_in = True
+        within = self._limits.admitted(reply, frames)
+        self.refused += len(frames) - len(within)
+        frames, logged_in = within, True
         if self._access.on:
             frames = self._access.admitted(reply, frames, self._rights)
             logged_in = getattr(reply, "known", True) or any(map(self._needed_login, frames))

@@ -35,8 +35,9 @@ from trimq.remoting.outbox import Outbox
 from trimq.remoting.strangers import FirstBytes, Stranger, sniff
 from trimq.remoting.tls import ServerTls
 from trimq.wire.codes import ResponseCode
-from trimq.wire.command import MAX_HEADER_BYTES, decode, response_to
+from trimq.wire.command import MAX_HEADER_BYTES
 from trimq.wire.frame import FrameDecoder
+from trimq.wire.requests import refusal_of
 
 if TYPE_CHECKING:
     from trimq.grpc.connection import GrpcConnection
@@ -63,15 +64,6 @@ ILLEGAL, BUSY = ResponseCode.MESSAGE_ILLEGAL, ResponseCode.SYSTEM_BUSY
 
 def _header_end(frame: bytes) -> int:
     return 4 + int.from_bytes(frame[1:4])
-
-
-def _refusal(frame: bytes, code: int, reason: str) -> bytes:
-    """The answer to a request that is not served; its header is enough. Empty where nobody waits for one."""
-    try:
-        request = decode(frame[: _header_end(frame)], max_header=len(frame))
-    except ProtocolError:
-        return b""
-    return b"" if request.is_response or request.is_oneway else response_to(request, code, remark=reason)
 
 
 class Service(Protocol):
@@ -317,7 +309,7 @@ class Connection:
                 head = b""
         if tls is not None and tls.required and not getattr(self.stream, "encrypted", False):
             self._server.complaints.warning("connection refused: this port takes TLS only", self.peer)
-            if kind is FirstBytes.REMOTING and (answer := _refusal(head[4:], ResponseCode.NO_PERMISSION, TLS_ONLY)):
+            if kind is FirstBytes.REMOTING and (answer := refusal_of(head[4:], ResponseCode.NO_PERMISSION, TLS_ONLY)):
                 self.send(answer)
             self.close("no TLS")
             return False
@@ -403,7 +395,7 @@ class Connection:
         with trio.move_on_after(limits.goodbye_s):
             while True:
                 if 4 < len(begun) >= _header_end(begun):
-                    if answer := _refusal(begun, ILLEGAL, reason):
+                    if answer := refusal_of(begun, ILLEGAL, reason):
                         self.send(answer)
                     begun = b""
                 data = await self.stream.receive_some(limits.read_bytes)
@@ -419,7 +411,7 @@ class Connection:
             return False
         reason = f"a header of {header_bytes} bytes is over the limit of {MAX_HEADER_BYTES}"
         self._server.complaints.warning("request refused: its header is too long", self.peer, bytes=header_bytes)
-        if answer := _refusal(frame, ILLEGAL, reason):
+        if answer := refusal_of(frame, ILLEGAL, reason):
             self.send(answer)
         return True
 
@@ -607,7 +599,7 @@ class RemotingServer:
             try:
                 with trio.move_on_after(self.limits.goodbye_s), suppress(*BROKEN, ProtocolError):
                     data = await stream.receive_some(MAX_HEADER_BYTES)
-                    if sniff(data) is FirstBytes.REMOTING and (answer := _refusal(data[4:], BUSY, reason)):
+                    if sniff(data) is FirstBytes.REMOTING and (answer := refusal_of(data[4:], BUSY, reason)):
                         await stream.send_all(answer)
             finally:
                 self._refusing -= 1

@@ -24,8 +24,9 @@ from msgspec.structs import force_setattr
 
 from trimq.errors import ProtocolError
 from trimq.wire import header_binary
+from trimq.wire.cbor import CborReader
 from trimq.wire.codes import RequestCode, language_of
-from trimq.wire.command import FLAG_ONEWAY, FLAG_RESPONSE, decode, split_frame
+from trimq.wire.command import FLAG_ONEWAY, FLAG_RESPONSE, MAX_HEADER_BYTES, decode, encode_response, split_frame
 from trimq.wire.header_json import DECODE_ERRORS, I32
 from trimq.wire.headers.base import Header
 from trimq.wire.headers.client import HelloHeader
@@ -49,8 +50,10 @@ __all__ = [
     "decode_send",
     "decode_update_offset",
     "decoder_of",
+    "peek",
     "peek_code",
     "peek_opaque",
+    "refusal_of",
 ]
 
 H = TypeVar("H", bound=Header)
@@ -119,15 +122,34 @@ def peek_opaque(frame: bytes) -> int | None:
 
 
 def _peek(frame: bytes) -> tuple[int, int, int] | None:
+    return peek(frame) if int.from_bytes(frame[1:4]) <= MAX_HEADER_BYTES else None
+
+
+def peek(frame: bytes) -> tuple[int, int, int] | None:
+    """Code, opaque and flag; None when they cannot be found. Builds nothing else, however long the header is."""
     try:
-        kind, body_at = split_frame(frame)
+        kind, body_at = split_frame(frame, len(frame))
         if kind == 0:
             peeked = _peek_json(frame[4:body_at])
             return peeked.code, peeked.opaque, peeked.flag
-        command = decode(frame)
+        if kind == 1 and body_at - 4 >= header_binary.FIXED_BYTES:
+            code, _, _, opaque, flag, _ = header_binary.FIXED.unpack_from(frame, 4)
+            return code, opaque, flag
+        if kind == 2:
+            reader = CborReader(frame, 4)
+            reader.array()
+            return reader.integer(), reader.integer(), reader.integer()
     except (ProtocolError, *DECODE_ERRORS):
-        return None
-    return command.code, command.opaque, command.flag
+        pass
+    return None
+
+
+def refusal_of(frame: bytes, code: int, reason: str) -> bytes:
+    """The response to a request that is refused unread; its header is enough. Empty when nobody waits for one."""
+    peeked = peek(frame)
+    if peeked is None or peeked[2] & (FLAG_RESPONSE | FLAG_ONEWAY):
+        return b""
+    return encode_response(peeked[1], frame[0], code, {}, reason)
 
 
 def decoder_of(header: type[H], codes: frozenset[int] | None = None) -> Callable[[bytes], Request[H]]:

@@ -41,8 +41,9 @@ def decode_body(data: bytes | memoryview, kind: type[T]) -> T:
     raw = bytes(data)
     try:
         return cast(T, _decoder(cast(Any, kind))(raw))
-    except DECODE_ERRORS:
-        pass
+    except DECODE_ERRORS as error:
+        if fastjson.is_standard(raw):
+            raise ProtocolError(f"{getattr(kind, '__name__', kind)} body: {error}") from None
     return convert_body(fastjson.parse(raw), kind)
 
 

@@ -23,7 +23,7 @@ import msgspec
 from trimq.errors import ProtocolError
 from trimq.wire.header_json import DECODE_ERRORS
 
-__all__ = ["Value", "object_key", "parse"]
+__all__ = ["Value", "is_standard", "object_key", "parse"]
 
 Value = dict[str, "Value"] | list["Value"] | str | int | float | bool | None
 
@@ -49,6 +49,15 @@ def parse(data: bytes) -> Value:
     value = reader.value(0)
     reader.end()
     return _References(value).filled_in(value, 0) if reader.references else value
+
+
+def is_standard(data: bytes) -> bool:
+    """Whether this is plain JSON without references, for which `parse` is not needed. Builds no values."""
+    try:
+        msgspec.json.decode(data, type=msgspec.Raw)
+    except DECODE_ERRORS:
+        return False
+    return b'"$ref"' not in data
 
 
 def object_key(value: object) -> str:

@@ -1,0 +1,171 @@
+"""Size limits of requests, by request code. Brokers and name servers check them before they decode a body.
+
+A request code without a line in `BODY_LIMITS` gets `DEFAULT_LIMIT`, so a new request is bounded from the start. The
+limits here bound the cost of decoding; how many topics, queues or messages a request may name is checked by its
+handler. docs/limits.md lists both.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
+
+from trimq.errors import ProtocolError
+from trimq.logs import ThrottledLog
+from trimq.remoting.server import ReplyTo
+from trimq.wire.body.fastjson import is_standard
+from trimq.wire.codes import RequestCode as Code
+from trimq.wire.codes import ResponseCode, code_name
+from trimq.wire.command import FLAG_RESPONSE, MAX_HEADER_BYTES, decode
+from trimq.wire.frame import MAX_FRAME_BYTES
+from trimq.wire.requests import peek, peek_code, refusal_of
+
+__all__ = ["BODY_LIMITS", "DEFAULT_LIMIT", "FIELDS_MAX", "NAME_FIELDS", "NAME_MAX", "BodyLimit", "RequestLimits"]
+
+log = logging.getLogger(__name__)
+
+KIB, MIB = 1 << 10, 1 << 20
+
+
+class BodyLimit(NamedTuple):
+    size: int
+    """In bytes."""
+    values: int | None = None
+    """Of a JSON body, counted as its commas and opening brackets. None: it is not JSON, or too small to matter."""
+    dialect_values: int = 20_000
+    """The same if it is in fastjson's dialect, whose reader is fifty times slower."""
+
+
+DEFAULT_LIMIT: Final = BodyLimit(4 * KIB)
+_MESSAGES: Final = BodyLimit(MAX_FRAME_BYTES)
+"""The handlers check `maxMessageSize`, and name it in their refusal."""
+_SETTINGS: Final = BodyLimit(256 * KIB, 20_000)
+_LIST: Final = BodyLimit(4 * MIB, 100_000)
+_LOCKS: Final = BodyLimit(8 * MIB, 300_000)
+
+BODY_LIMITS: Final[Mapping[int, BodyLimit]] = {
+    Code.SEND_MESSAGE: _MESSAGES,
+    Code.SEND_MESSAGE_V2: _MESSAGES,
+    Code.SEND_BATCH_MESSAGE: _MESSAGES,
+    Code.SEND_ATOMIC: _MESSAGES,
+    Code.SEND_REPLY_MESSAGE: _MESSAGES,
+    Code.SEND_REPLY_MESSAGE_V2: _MESSAGES,
+    Code.PUT_SCHEDULE: _MESSAGES,
+    Code.HEART_BEAT: BodyLimit(4 * MIB, 300_000),
+    Code.CHECK_CLIENT_CONFIG: _SETTINGS,
+    Code.LOCK_BATCH_MQ: _LOCKS,
+    Code.UNLOCK_BATCH_MQ: _LOCKS,
+    Code.BATCH_ACK_MESSAGE: _LIST,
+    Code.UPDATE_AND_CREATE_TOPIC_LIST: _LIST,
+    Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: _SETTINGS,
+    Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: _LIST,
+    Code.UPDATE_BROKER_CONFIG: BodyLimit(64 * KIB),
+    Code.AUTH_CREATE_USER: _SETTINGS,
+    Code.AUTH_UPDATE_USER: _SETTINGS,
+    Code.AUTH_CREATE_ACL: _LIST,
+    Code.AUTH_UPDATE_ACL: _LIST,
+    Code.MOVE_QUEUES: _SETTINGS,
+    Code.UPDATE_AND_CREATE_STATIC_TOPIC: BodyLimit(4 * MIB, 200_000, 200_000),
+    Code.HAND_OVER_QUEUES: BodyLimit(MAX_FRAME_BYTES, 2_000_000),
+    # Name servers. A compressed registration is no JSON: its reader has the limits.
+    Code.REGISTER_BROKER: BodyLimit(MAX_FRAME_BYTES, 2_000_000, 200_000),
+    Code.REGISTER_TOPIC_IN_NAMESRV: _SETTINGS,
+}
+
+FIELDS_MAX: Final = 256
+"""Ext fields in a header."""
+NAME_MAX: Final = 1_024
+"""Characters in each of `NAME_FIELDS`. Other fields are bounded by the size of the header."""
+# fmt: off
+NAME_FIELDS: Final = frozenset(
+    {
+        "a", "b", "c", "n", "AccessKey", "accessKey", "account", "bname", "brokerAddr", "brokerName", "client",
+        "clientAddr", "clientID", "clientId", "cluster", "clusterName", "compareGroup", "consumerGroup",
+        "defaultTopic", "destGroup", "group", "groupName", "name", "node", "originTopic", "producerGroup", "srcGroup",
+        "topic", "username",
+    }
+)
+# fmt: on
+"""Fields whose values become keys of tables, caches and metrics."""
+
+_SMALL_HEADER: Final = NAME_MAX.to_bytes(3)
+"""As it stands in a frame. A header of this length has room for neither too long a name nor too many fields."""
+
+
+class RequestLimits:
+    """Checks the requests of one server, and answers those that it refuses."""
+
+    def __init__(self) -> None:
+        self._complaints = ThrottledLog(log)
+
+    def admitted(self, reply: ReplyTo, frames: Sequence[bytes]) -> Sequence[bytes]:
+        """The frames that are within the limits. Raises `ProtocolError` for a header that cannot be read."""
+        if not frames or _all_small(frames):
+            return frames
+        return [frame for frame in frames if not self.refuses(reply, frame, len(frame))]
+
+    def refuses(self, reply: ReplyTo, frame: bytes, size: int) -> bool:
+        """Check a frame of `size` bytes, of which the header at least has arrived."""
+        reason = _violation(frame, size)
+        if reason:
+            self._complaints.warning("request refused: it is over a limit", reply.peer, reason=reason)
+            if response := refusal_of(frame, ResponseCode.MESSAGE_ILLEGAL, reason):
+                reply.send(response)
+        return bool(reason)
+
+
+def _all_small(frames: Sequence[bytes]) -> bool:
+    """The usual case, decided without a loop in Python.
+
+    A frame begins with the form and the length of its header: among frames of one form, the greatest has the longest.
+    """
+    greatest = max(frames)
+    return (
+        greatest[1:4] <= _SMALL_HEADER
+        and greatest[:1] == min(frames)[:1]
+        and max(map(len, frames)) <= DEFAULT_LIMIT.size
+    )
+
+
+def _violation(frame: bytes, size: int) -> str:
+    """Which limit the request exceeds; empty if none."""
+    header_bytes = int.from_bytes(frame[1:4])
+    body_at = 4 + header_bytes
+    if header_bytes > MAX_HEADER_BYTES:
+        return f"a header of {header_bytes} bytes is over the limit of {MAX_HEADER_BYTES}"
+    if header_bytes > NAME_MAX and (reason := _header_violation(decode(frame[:body_at]).ext)):
+        return reason
+    body_bytes = size - body_at
+    if body_bytes <= DEFAULT_LIMIT.size:
+        return ""
+    peeked = peek(frame)
+    if peeked is None or peeked[0] != peek_code(frame):  # with two codes, one's handler would get the other's limit
+        raise ProtocolError(f"a frame of {size} bytes has an unreadable or unusual header")
+    code, _, flag = peeked
+    if flag & FLAG_RESPONSE:
+        return ""
+    limit = BODY_LIMITS.get(code, DEFAULT_LIMIT)
+    if body_bytes > limit.size:
+        return f"a body of {body_bytes} bytes is over the limit of {limit.size} for {code_name(code)}"
+    if limit.values is None or len(frame) < size or (code == Code.REGISTER_BROKER and _is_zlib(frame, body_at)):
+        return ""
+    values = sum(frame.count(mark, body_at) for mark in (b",", b"[", b"{"))
+    if values > limit.values:
+        return f"a body of about {values} JSON values is over the limit of {limit.values} for {code_name(code)}"
+    if values > limit.dialect_values and not is_standard(frame[body_at:]):
+        return f"a body of more than {limit.dialect_values} values must be standard JSON without $ref"
+    return ""
+
+
+def _header_violation(ext: Mapping[str, str]) -> str:
+    if len(ext) > FIELDS_MAX:
+        return f"a header of {len(ext)} fields is over the limit of {FIELDS_MAX}"
+    for name, value in ext.items():
+        if len(value) > NAME_MAX and name in NAME_FIELDS:
+            return f"the header field {name} of {len(value)} characters is over the limit of {NAME_MAX}"
+    return ""
+
+
+def _is_zlib(frame: bytes, body_at: int) -> bool:
+    return frame[body_at] == 0x78
