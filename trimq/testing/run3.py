@@ -164,7 +164,10 @@ def wipe(ctx: click.Context, directory: Path | None, base_port: int | None) -> N
 @click.option("--json", "as_json", is_flag=True, help="One JSON object.")
 @click.pass_context
 def status(ctx: click.Context, directory: Path | None, base_port: int | None, as_json: bool) -> None:
-    """Who leads, and how far each replica is."""
+    """Who leads, and how far each replica is.
+
+    Exit status 1 if a group has no leader, the name server is down, or a running replica does not report its state.
+    """
     cluster = _load(ctx, directory, base_port)
     groups = status_module.query(cluster)
     if as_json:
@@ -172,6 +175,16 @@ def status(ctx: click.Context, directory: Path | None, base_port: int | None, as
         click.echo(json.dumps(found))
     else:
         _print_table(cluster, groups)
+        click.echo(", ".join(f"{group.name} is {group.state}" for group in groups.values()))
+    problems = [] if status_module.name_server_responds(cluster) else ["the name server does not respond"]
+    for group in groups.values():
+        if group.state == "unknown":
+            refusal = next((each["detail"] for each in group.replicas.values() if each["role"] == "unknown"), "")
+            problems.append(f"the state of {group.name} is unknown: {refusal or 'a running replica does not respond'}")
+        elif group.leader is None:
+            problems.append(f"{group.name} has no leader")
+    if problems:
+        raise ClusterError("; ".join(problems))
 
 
 @run3.command()
@@ -290,10 +303,10 @@ def _print_table(cluster: LocalCluster, groups: dict[str, GroupStatus]) -> None:
         table.add_column(heading)
     for heading in ("term", "last", "commit", "dispatched"):
         table.add_column(heading, justify="right")
-    colours = {"leader": "bold green", "down": "red"}
+    colours = {"leader": "bold green", "down": "red", "unknown": "yellow"}
     for group in groups.values():
         for at, (node, replica) in enumerate(group.replicas.items()):
-            role = replica["role"]
+            role = "unknown" if replica.get("silent") else replica["role"]
             if role == "leader" and not replica["ready"]:
                 role = "leader, not ready"
             table.add_row(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,7 +23,7 @@ from trimq.wire.command import Command
 
 _ANSWER_S = 3.0
 _POLL_S = 0.02
-_NOT_YET = ("down", "unformed")
+_NOT_YET = ("down", "unknown", "unformed")
 _NOT_WELL = (*_NOT_YET, "damaged", "impaired", "failed")
 """What a replica says in place of its role while it neither votes nor acknowledges."""
 
@@ -33,7 +34,11 @@ class GroupStatus:
 
     name: str
     replicas: dict[str, dict[str, Any]] = field(default_factory=dict)
-    """Node to what it said: addr, pid, role, term, ready, last, commit, dispatched. Silent nodes have role `down`."""
+    """Node to what it said: addr, pid, role, term, ready, last, commit, dispatched.
+
+    A node that does not respond has role `down`, and `silent` if its process runs. One that refuses the request has
+    role `unknown` and the reason in `detail`.
+    """
 
     @property
     def leader(self) -> str | None:
@@ -43,7 +48,7 @@ class GroupStatus:
 
     @property
     def term(self) -> int:
-        return max((r["term"] for r in self.replicas.values() if r["role"] != "down"), default=0)
+        return max((r.get("term", 0) for r in self.replicas.values()), default=0)
 
     @property
     def in_sync(self) -> list[str]:
@@ -57,8 +62,16 @@ class GroupStatus:
         ends: list[int] = [int(r["lastPosition"]) for r in self.replicas.values()]
         return max(ends) - min(ends)
 
+    @property
+    def state(self) -> str:
+        """`healthy`, `unhealthy`, or `unknown` if the replicas that run do not all report their status."""
+        roles = {replica["role"] for replica in self.replicas.values()}
+        if "unknown" in roles or any(replica.get("silent") for replica in self.replicas.values()):
+            return "unknown"
+        return "healthy" if self.leader is not None and roles.isdisjoint(_NOT_WELL) else "unhealthy"
+
     def as_json(self) -> dict[str, Any]:
-        return {"leader": self.leader, "term": self.term, "replicas": self.replicas}
+        return {"leader": self.leader, "term": self.term, "replicas": self.replicas, "state": self.state}
 
 
 async def ask(client: RemotingClient, cluster: LocalCluster, *, answer_s: float = _ANSWER_S) -> dict[str, GroupStatus]:
@@ -78,6 +91,10 @@ async def ask(client: RemotingClient, cluster: LocalCluster, *, answer_s: float 
                 found |= said["replicas"][said["answeredBy"]]
                 found["strategy"] = said["strategy"]
                 found.setdefault("term", said["term"])
+            elif answer is not None:
+                found |= {"role": "unknown", "detail": answer.remark}
+        if found["role"] == "down" and cluster.running(node):
+            found["silent"] = True
         groups[group].replicas[node] = found
 
     async with trio.open_nursery() as nursery:
@@ -113,6 +130,17 @@ def query(cluster: LocalCluster) -> dict[str, GroupStatus]:
     async def main() -> dict[str, GroupStatus]:
         async with open_remoting_client(AnyioNetwork(), **login_of(os.environ)) as client:
             return await ask(client, cluster)
+
+    return trio.run(main)
+
+
+def name_server_responds(cluster: LocalCluster) -> bool:
+    async def main() -> bool:
+        async with open_remoting_client(AnyioNetwork(), **login_of(os.environ)) as client:
+            with trio.move_on_after(_ANSWER_S), suppress(TrimqError, OSError):
+                await client.invoke(cluster.namesrv_address, Command(code=RequestCode.GET_BROKER_CLUSTER_INFO))
+                return True
+        return False
 
     return trio.run(main)
 

@@ -1,0 +1,36 @@
+"""`run3.sh status` exits with status 0 only for a cluster that it saw serving."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from tests.support.processes import local_cluster
+from trimq.cli import main
+from trimq.testing.local_cluster import LocalCluster
+
+pytestmark = [pytest.mark.slow, pytest.mark.computes]
+
+
+def status(cluster: LocalCluster) -> tuple[int, str, str]:
+    """Exit status, state of the only group, and the error line."""
+    command = [sys.executable, "-m", "trimq.testing.run3", "status", "--json", "--dir", str(cluster.directory)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+    return done.returncode, json.loads(done.stdout)["groups"]["broker-a"]["state"], done.stderr.strip()
+
+
+def test_status_tells_healthy_unknown_and_unhealthy_apart(tmp_path: Path) -> None:
+    with local_cluster(tmp_path, groups=1) as cluster:
+        assert status(cluster) == (0, "healthy", "")
+        added = CliRunner().invoke(main, ["account", "add", "root", "--admin", "-n", cluster.namesrv_address])
+        assert added.exit_code == 0, added.output
+        code, state, error = status(cluster)
+        assert (code, state) == (1, "unknown")
+        assert "the request is not signed" in error
+        cluster.kill(*cluster.processes)
+        assert status(cluster) == (1, "unhealthy", "run3: the name server does not respond; broker-a has no leader")
