@@ -60,12 +60,20 @@ def account() -> None:
     """
 
 
-async def _everywhere(namesrv: str, work: Callable[[Session, str], Awaitable[None]]) -> None:
+async def _everywhere(
+    namesrv: str, work: Callable[[Session, str], Awaitable[None]], *, new_secret: bool = False
+) -> None:
+    """Run `work` at each leader, and fail at the first replica group that has none.
+
+    Such groups come last, so that an outage does not keep an account alive in the others; but first with a
+    `new_secret`, which is printed only on success.
+    """
     from trimq.cli.admin.session import open_session
 
     async with open_session(namesrv) as session:
-        for leader in (await session.leaders()).values():
-            await work(session, leader)
+        leaders = await session.leaders()
+        for group in sorted(leaders, key=lambda name: (leaders[name] == name) != new_secret):
+            await work(session, leaders[group])
 
 
 def new_secret() -> str:
@@ -104,7 +112,7 @@ async def _add(namesrv: str, name: str, rights: Rights, admin: bool, secret: str
         if rights:
             await change_rights(session, leader, name, rights)
 
-    await _everywhere(namesrv, work)
+    await _everywhere(namesrv, work, new_secret=True)
     click.echo(f"user    {name}\nsecret  {secret}    (shown only now)\n")
     click.echo(f'Python  trimq.connect(..., user="{name}", secret="...")   or TRIMQ_USER, TRIMQ_SECRET')
     click.echo(f'Java    new AclClientRPCHook(new SessionCredentials("{name}", "..."))')
@@ -204,7 +212,7 @@ def _user_change(name: str, namesrv: str, **change: object) -> None:
     async def work(session: Session, leader: str) -> None:
         await session.ask(leader, RequestCode.AUTH_UPDATE_USER, {"username": name}, body)
 
-    run_async(partial(_everywhere, namesrv, work))
+    run_async(partial(_everywhere, namesrv, work, new_secret="password" in change))
 
 
 @account.command("disable")

@@ -102,7 +102,14 @@ async def _consume(
     import trio
 
     import trimq
+    from trimq.cli.admin.session import open_session
+    from trimq.errors import group_is_down
 
+    # Before --seconds starts to count: if it ran out first, a silent name server would look like an empty topic.
+    async with open_session(namesrv) as session:
+        down = list((await session.cluster(topic="" if "*" in topic else topic)).missing)
+    if down and follow:
+        click.echo(f"warning: replica group {', '.join(down)} is down: its messages come when it is back", err=True)
     wanted: trimq.Tag | trimq.Sql = trimq.Sql(sql) if sql else trimq.Tag(tag)
     left = math.inf if count is None else count
     with (
@@ -130,6 +137,8 @@ async def _consume(
                         left -= 1
                         if left <= 0:
                             break
+    if down and not follow and left > 0:
+        raise group_is_down(*down)
 
 
 def _position(text: str | None) -> trimq.Start | datetime:

@@ -1,7 +1,8 @@
 """What an operator asks and changes: topics, routes, consumer lag, the cluster's replica groups.
 
 There is no metadata across replica groups: a topic exists per group, and the name servers show the union. So a change
-goes to the leader of every group, is repeatable, and says of which group it failed.
+goes to the leader of every group, is repeatable, and says of which group it failed. A call that needs every group
+raises `NoRoute` while one is down, and `Denied` when one refuses: it never returns a partial result as the whole.
 
 `Finding` looks for messages: by id, by key, by time. An offset id names an address and a place in a log. The address
 may be dead by now, or belong to another machine, so every replica group is asked for that place and the id of what it
@@ -40,7 +41,7 @@ from trimq.client.pull_consumer import UNACKNOWLEDGED
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import LEADER_ID, PERM_READ, PERM_WRITE, Route
 from trimq.client.timing import side_by_side
-from trimq.errors import BadRequest, NoRoute, RecordError, TrimqError
+from trimq.errors import BadRequest, Denied, NoRoute, RecordError, TrimqError
 from trimq.message.ids import host_text, parse_offset_message_id
 from trimq.message.names import LOGICAL_GROUP, check_group, check_topic, is_system_topic, retry_topic
 from trimq.message.record import unpack_records
@@ -49,7 +50,7 @@ from trimq.wire.body.base import Body, decode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.running import ConsumeDirectlyResult, ConsumerRunningInfo, read_consumer_table, read_reset_body
 from trimq.wire.body.stats import ConsumerConnection, ConsumeStats
-from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, CutRow, Places, ScheduleRow
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, CutRow, Places, ScheduleRow, TopicConfigTable
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import (
@@ -84,6 +85,7 @@ LIMIT_MAX = 64
 CANCELS_AT_A_TIME = 64
 QUESTIONS_AT_A_TIME = 64
 SEARCH_PAUSE_S = 0.05
+UNTRACKABLE = "its progress cannot be read: the topic has logical queues"
 
 
 class TrackKind(enum.Enum):
@@ -129,6 +131,7 @@ class Finding:
         except RecordError:
             return None
         header = ViewMessageHeader(offset=position)
+        denied: TrimqError | None = None
         for name in await _all_groups(self._instance):
             command = Command(code=RequestCode.VIEW_MESSAGE_BY_ID, ext=header.to_ext())
             answer = await self._instance.call(name, command)
@@ -137,6 +140,10 @@ class Finding:
                 for message in _messages(answer.body, name):
                     if address in replicas or message.offset_id == message_id.upper():
                         return message
+            elif answer.code == ResponseCode.NO_PERMISSION:
+                denied = refusal(answer, name)  # may be about another message at the same position: keep looking
+        if denied is not None:
+            raise denied
         return None
 
     async def by_key(
@@ -153,6 +160,8 @@ class Finding:
             unique_key=unique,
         )
         found: list[Received] = []
+        if not unique:  # one match is the whole result for a unique id
+            await self._instance.namesrv.require_all(topic)
         for group in (await self._instance.routes.whole(topic)).groups:
             command = Command(code=RequestCode.QUERY_MESSAGE, ext=header.to_ext())
             answer = await self._instance.call(group.name, command)
@@ -180,14 +189,19 @@ class Finding:
             code=RequestCode.GET_CONSUMER_CONNECTION_LIST, ext=ConsumerConnectionHeader(consumer_group=group).to_ext()
         )
         answer = await self._instance.call(at, asked)
+        if answer.code not in (ResponseCode.SUCCESS, ResponseCode.CONSUMER_NOT_ONLINE):
+            return Track(group, TrackKind.UNKNOWN, refusal(answer, at).message)
         people = ConsumerConnection.from_json(answer.body) if answer.code == ResponseCode.SUCCESS else None
         if people is not None and people.messageModel == "BROADCASTING":
             return Track(group, TrackKind.CONSUME_BROADCASTING)
         if people is not None and people.consumeType == "CONSUME_ACTIVELY":
             return Track(group, TrackKind.PULL)
-        passed = await self._passed(group, message)
+        try:
+            passed = await self._passed(group, message)
+        except TrimqError as error:
+            return Track(group, TrackKind.UNKNOWN, error.message)
         if passed is None:
-            return Track(group, TrackKind.UNKNOWN, "its progress cannot be read")
+            return Track(group, TrackKind.UNKNOWN, UNTRACKABLE)
         if passed and people is not None and _filtered(people, message):
             return Track(group, TrackKind.CONSUMED_BUT_FILTERED)
         if passed:
@@ -202,7 +216,7 @@ class Finding:
         command = Command(code=RequestCode.GET_CONSUME_STATS, ext=header.to_ext())
         answer = await self._instance.call(self._instance.routes.home(queue), command)
         if answer.code != ResponseCode.SUCCESS:
-            return None
+            raise refusal(answer, queue.group)
         for mq, offsets in ConsumeStats.from_json(answer.body).offsetTable.items():
             if (mq.topic, mq.brokerName, mq.queueId) == (queue.topic, queue.group, queue.id):
                 return offsets.consumerOffset > message.offset
@@ -225,6 +239,8 @@ class Finding:
             answer = await self._instance.call(name, Command(code=RequestCode.GET_CONSUMER_RUNNING_INFO, ext=ext))
             if answer.code == ResponseCode.SUCCESS:
                 return ConsumerRunningInfo.from_json(answer.body)
+            if answer.code == ResponseCode.NO_PERMISSION:
+                raise refusal(answer, name)
             last = NoRoute(answer.remark, advice="see who is connected: trimq admin consumerProgress")
         raise last
 
@@ -278,7 +294,7 @@ class Moving:
         return found
 
     async def clone(self, source: str, destination: str, topic: str) -> None:
-        names = [view.name for view in self._instance.routes.groups] if not topic else await self._groups(topic)
+        names = await (self._groups(topic) if topic else _every_group(self._instance))
         header = CloneOffsetHeader(src_group=source, dest_group=destination, topic=topic)
         failure: TrimqError | None = None
         done = False
@@ -304,10 +320,19 @@ class Moving:
                 for client_id, table in read_consumer_table(answer.body).items():
                     own = {_queue(mq): offset for mq, offset in table.items()}
                     found.setdefault(client_id, {}).update(own)
+            elif not _nobody_online(answer):
+                raise refusal(answer, name)
         return found
 
     async def _groups(self, topic: str) -> list[str]:
+        await self._instance.namesrv.require_all(topic)
         return [group.name for group in (await self._instance.routes.whole(topic)).groups]
+
+
+def _nobody_online(answer: Command) -> bool:
+    """Brokers use the generic error code for it."""
+    generic = answer.code == ResponseCode.SYSTEM_ERROR and "No Any Consumer online" in answer.remark
+    return generic or answer.code in _UNKNOWN
 
 
 def _header(group: str, topic: str, to: Position, queue: Queue | None, force: bool) -> ResetOffsetHeader:
@@ -388,6 +413,8 @@ class Cluster:
     """All replica groups, sorted by name."""
 
     groups: Sequence[ClusterGroup]
+    missing: Sequence[ClusterGroup] = ()
+    """Groups whose replicas have all left the name server, each with its last address."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -431,6 +458,14 @@ async def _all_groups(instance: Instance) -> list[str]:
     return sorted(info.brokerAddrTable)
 
 
+async def _every_group(instance: Instance, topic: str = "") -> list[str]:
+    """`_all_groups` for a result that must be complete: raises `NoRoute` if one is down, or there is none."""
+    await instance.namesrv.require_all(topic)
+    if groups := await _all_groups(instance):
+        return groups
+    raise NoRoute("no broker is registered", advice="start brokers, or check the name server's address")
+
+
 class Schedules:
     """See the module docstring. Part of `trimq.Client` and `trimq.Admin`."""
 
@@ -462,7 +497,22 @@ class Schedules:
     async def cancel(self, topic: str, name: str) -> bool:
         copies = await self._copies(check_topic(topic), name)
         await self._delete(copies)
+        if not copies:
+            await self.require_visible(topic)
         return bool(copies)
+
+    async def require_visible(self, topic: str) -> None:
+        """Raise unless an empty list means that there are no schedules: brokers omit what the account may not see."""
+        group = (await _every_group(self._instance, topic))[0]
+        code = RequestCode.GET_TOPIC_STATS_INFO if topic else RequestCode.GROUP_STATUS
+        answer = await self._instance.call(group, Command(code=code, ext={"topic": topic}))
+        if answer.code != ResponseCode.NO_PERMISSION:
+            return
+        if not topic:
+            table = TopicConfigTable.from_json(await _ask(self._instance, group, RequestCode.GET_ALL_TOPIC_CONFIG, {}))
+            if any(not is_system_topic(name) and not name.endswith("_REPLY_TOPIC") for name in table.topicConfigTable):
+                return
+        raise refusal(answer, group)
 
     async def of(self, topic: str) -> list[Schedule]:
         """Of a topic; "": of all."""
@@ -494,7 +544,7 @@ class History:
         self._api = BrokerApi(instance)
 
     async def create_cut(self, name: str) -> Cut:
-        groups = await _all_groups(self._instance)
+        groups = await _every_group(self._instance)
         if any(cut.name == name for cut in await self.cuts()):
             raise BadRequest(f"there is a cut {name} already", advice="delete it, or choose another name")
         ext = {"name": name, "token": str(self._instance.rng.getrandbits(53)), "groups": " ".join(groups)}
@@ -517,6 +567,7 @@ class History:
         groups = [group for cut in await self.cuts() if cut.name == name for group in cut.groups]
         for group in groups:
             await _ask(self._instance, group, RequestCode.DELETE_CUT, {"name": name})
+        await _every_group(self._instance)  # a group that is down may still have it
         return bool(groups)
 
     async def _cut(self, name: str) -> Cut:
@@ -547,7 +598,7 @@ class History:
                     return places
                 await anyio.sleep(SEARCH_PAUSE_S)
 
-        return await side_by_side(ask, await _all_groups(self._instance), most=QUESTIONS_AT_A_TIME)
+        return await side_by_side(ask, await _every_group(self._instance), most=QUESTIONS_AT_A_TIME)
 
     async def _all_queues(self, parts: Sequence[Places], topics: Sequence[str]) -> dict[Queue, int]:
         """An offset for every queue of these topics, or of all that are named: 0 where none is told."""
@@ -650,11 +701,13 @@ class Admin:
         """How far a consumer group is in every queue that it has offsets for."""
         header = ConsumeStatsHeader(consumer_group=group)
         queues: list[QueueLag] = []
-        for replica_group in (await self.cluster()).groups:
+        for name in await _every_group(self._instance):
             command = Command(code=RequestCode.GET_CONSUME_STATS, ext=header.to_ext())
-            answer = await self._instance.call(replica_group.name, command)
-            if answer.code != ResponseCode.SUCCESS:
+            answer = await self._instance.call(name, command)
+            if answer.code in _UNKNOWN or answer.code == ResponseCode.CONSUMER_NOT_ONLINE:
                 continue  # this replica group has never seen the consumer group
+            if answer.code != ResponseCode.SUCCESS:
+                raise refusal(answer, name)
             for mq, offsets in ConsumeStats.from_json(answer.body).offsetTable.items():
                 if mq.topic == retry_topic(group) and offsets.brokerOffset == 0:
                     continue
@@ -669,8 +722,8 @@ class Admin:
     async def timers(self, topic: str | None = None, *, limit: int = 1_000) -> Sequence[Timed]:
         """Messages that wait for their time, of one topic or of all, by due time; at most about `limit` per group."""
         found: list[Timed] = []
-        for group in (await self.cluster()).groups:
-            found += await BrokerApi(self._instance).timers(group.name, topic or "", limit)
+        for group in await _every_group(self._instance, topic or ""):
+            found += await BrokerApi(self._instance).timers(group, topic or "", limit)
         return sorted(found, key=lambda each: each.due)
 
     async def cancel_timer(self, timed: Timed) -> bool:
@@ -681,7 +734,10 @@ class Admin:
         """Cancel messages by their ids, many at a time; False for each that does not wait (any more)."""
         groups = [group.name for group in (await self.cluster()).groups]
         cancel = partial(BrokerApi(self._instance).recall_by_id, groups, topic)
-        return await side_by_side(cancel, ids, most=CANCELS_AT_A_TIME)
+        cancelled = await side_by_side(cancel, ids, most=CANCELS_AT_A_TIME)
+        if not all(cancelled):
+            await _every_group(self._instance, topic)  # the others may wait in a group that is down
+        return cancelled
 
     async def reset(
         self, group: str, topic: str, *, to: Position, queue: Queue | None = None, force: bool = True
@@ -700,7 +756,6 @@ class Admin:
 
     async def clone(self, source: str, destination: str, topic: str = "") -> None:
         """Have one consumer group stand where another one stands, in one topic or in all of the source's."""
-        await self.cluster()
         await self._moving.clone(source, destination, topic)
 
     async def positions(self, group: str, topic: str) -> Mapping[str, Mapping[Queue, int]]:
@@ -709,7 +764,12 @@ class Admin:
 
     async def schedules(self, topic: str | None = None) -> Sequence[Schedule]:
         """The repeating messages (`Client.repeat`) of one topic, or of all."""
-        return await Schedules(self._instance).of(topic or "")
+        schedules = Schedules(self._instance)
+        await self._instance.namesrv.require_all(topic or "")
+        found = await schedules.of(topic or "")
+        if not found:
+            await schedules.require_visible(topic or "")
+        return found
 
     async def cancel_schedule(self, topic: str, name: str) -> bool:
         """End a repeating message; False when the topic has none of this name."""
@@ -751,10 +811,18 @@ class Admin:
 
         An offset id works also when the broker whose address is in it is gone: its replica group has the message.
         """
-        found = await self._finding.by_offset_id(id)
+        denied: Denied | None = None
+        try:
+            found = await self._finding.by_offset_id(id)
+        except Denied as error:  # a unique id can look like an offset id
+            found, denied = None, error
         if found is None and topic:
             unique = await self._finding.by_key(topic, id, unique=True, since=None, until=None, limit=1)
             found = unique[0] if unique else None
+        if found is None and denied is not None:
+            raise denied
+        if found is None:
+            await _every_group(self._instance, topic)  # it may be in a group that is down
         return found
 
     async def find(
@@ -800,7 +868,7 @@ class Admin:
             addresses = dict(sorted(broker.brokerAddrs.items()))
             self._instance.routes.group(name).routed(addresses)
             groups.append(ClusterGroup(name, broker.cluster, addresses))
-        return Cluster(groups)
+        return Cluster(groups, [ClusterGroup(name, it.cluster, it.brokerAddrs) for name, it in info.missing.items()])
 
     async def invoke(self, addr: str, command: Command) -> Command:
         """Send any request to any address and return its answer, whatever its code. Raises `Disconnected`."""

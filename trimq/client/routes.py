@@ -28,7 +28,7 @@ import anyio
 
 from trimq.client.model import Queue
 from trimq.client.timing import Backoff
-from trimq.errors import BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError
+from trimq.errors import BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError, group_is_down
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.tags import java_hash
 from trimq.remoting.client import SCHEMES, RemotingClient
@@ -36,7 +36,7 @@ from trimq.typed_values import name_servers
 from trimq.wire.body.route import ClusterInfo, TopicList, TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.route import GetRouteHeader
+from trimq.wire.headers.route import ClusterInfoHeader, GetRouteHeader
 
 __all__ = [
     "DEFAULT_TOPIC",
@@ -300,11 +300,17 @@ class NameServers:
             raise NoRoute(f"the name server's route of {topic!r} cannot be read: {error}") from error
         return route if route.groups else None
 
-    async def cluster(self) -> ClusterInfo:
-        """All brokers."""
-        answer = await self.ask(Command(code=RequestCode.GET_BROKER_CLUSTER_INFO))
+    async def cluster(self, topic: str = "") -> ClusterInfo:
+        """All brokers, and the replica groups that are down; of the latter only those that had `topic`, if given."""
+        header = ClusterInfoHeader(missing=True, topic=topic)
+        answer = await self.ask(Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=header.to_ext()))
         self._check(answer)
         return ClusterInfo.from_json(answer.body)
+
+    async def require_all(self, topic: str = "") -> None:
+        """Raise `NoRoute` if a replica group (that had this topic) is down, since routes then lack its queues."""
+        if missing := (await self.cluster(topic)).missing:
+            raise group_is_down(*missing)
 
     async def topics(self) -> list[str]:
         """The names of all topics, sorted."""

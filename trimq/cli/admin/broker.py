@@ -112,7 +112,8 @@ async def _tables(
         (replica, table) for replica, table in zip(asked, told, strict=True) if not isinstance(table, TrimqError)
     ]
     if as_json:
-        print_json([{"broker": r.broker, "id": r.id, "address": r.address, "values": table} for r, table in answers])
+        if answers:
+            print_json([{"broker": r.broker, "id": r.id, "address": r.address, "values": t} for r, t in answers])
     else:
         for replica, table in answers:
             click.echo(f"{replica.broker} {'' if replica.id is None else replica.id} ({replica.address})")

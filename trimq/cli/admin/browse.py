@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from trimq.cli.admin.session import leaders, open_session, require_all
 from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, read_time, run_async
 from trimq.errors import NoRoute
 
@@ -148,6 +149,8 @@ async def _print(namesrv: str, wanted: Wanted, with_body: bool, as_json: bool) -
                 break
     if as_json:
         click.echo("]" if found else "[]")
+    if wanted.broker is None and found != wanted.count:
+        await require_all(namesrv, topic=wanted.topic)
 
 
 async def _messages(reader: trimq.PullConsumer, wanted: Wanted) -> AsyncGenerator[trimq.Received]:
@@ -205,7 +208,6 @@ def index(
     """What a queue's index has of its messages: place and size in the log, and the number of the tag."""
 
     async def run() -> None:
-        from trimq.cli.admin.session import leaders, open_session
         from trimq.cli.admin.topic import known_route
         from trimq.wire.body.stats import QueryConsumeQueue
         from trimq.wire.codes import RequestCode
@@ -249,6 +251,8 @@ class SendTime:
     p50_ms: float
     p99_ms: float
     max_ms: float
+    error: str = ""
+    """The last failure. If no send succeeded, the times are 0 and mean nothing."""
 
 
 _amount: Callable[[Any], Any] = click.option(
@@ -304,12 +308,20 @@ async def _time_sends(
         print_table(
             ["broker", "sent", "failed", "mean ms", "p50 ms", "p99 ms", "max ms"],
             [
-                [r.broker, r.sent, r.failed, *(f"{ms:.2f}" for ms in (r.mean_ms, r.p50_ms, r.p99_ms, r.max_ms))]
+                [
+                    r.broker,
+                    r.sent,
+                    r.failed,
+                    *(f"{ms:.2f}" if r.sent else "" for ms in (r.mean_ms, r.p50_ms, r.p99_ms, r.max_ms)),
+                ]
                 for r in rows
             ],
         )
-    if lost := [row.broker for row in rows if row.failed]:
-        fail(f"sends to {', '.join(lost)} failed: trimq doctor looks for the reason")
+    if lost := [row for row in rows if row.failed]:
+        fail(f"sends to {', '.join(row.broker for row in lost)} failed: {lost[0].error}")
+    await require_all(namesrv, cluster, topic=topic or "")
+    if not rows:
+        fail("no broker is registered")
 
 
 async def _measured(producer: trimq.Producer, name: str, queue: trimq.Queue, amount: int, size: int) -> SendTime:
@@ -319,21 +331,21 @@ async def _measured(producer: trimq.Producer, name: str, queue: trimq.Queue, amo
     from trimq.errors import TrimqError
 
     took: list[float] = []
-    failed = 0
+    failed, reason = 0, ""
     for number in range(amount + 1):
         begun = time.perf_counter()
         try:
             await producer.send(trimq.Message(topic=queue.topic, body=b"x" * size), queue=queue)
-        except TrimqError:
-            failed += 1
+        except TrimqError as error:
+            failed, reason = failed + 1, str(error)
         else:
             if number:  # the first one opens the connection
                 took.append((time.perf_counter() - begun) * 1000)
     took.sort()
     if not took:
-        return SendTime(name, 0, failed, 0.0, 0.0, 0.0, 0.0)
+        return SendTime(name, 0, failed, 0.0, 0.0, 0.0, 0.0, reason)
     p50, p99 = took[len(took) // 2], took[min(len(took) - 1, len(took) * 99 // 100)]
-    return SendTime(name, len(took), failed, sum(took) / len(took), p50, p99, took[-1])
+    return SendTime(name, len(took), failed, sum(took) / len(took), p50, p99, took[-1], reason)
 
 
 def fields(found: trimq.Received) -> dict[str, Any]:  # Any: what JSON holds

@@ -17,7 +17,7 @@ from trimq.errors import NoRoute, TrimqError
 from trimq.message.names import retry_topic
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.body.stats import Connection, ProducerConnection, ProducerTableInfo
-from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.codes import RequestCode
 
 __all__ = ["consumer_connection", "consumer_status", "producer_connection", "producers"]
 
@@ -77,6 +77,7 @@ async def _producers(namesrv: str, group: str, topic: str | None, as_json: bool)
     async with open_session(namesrv) as session:
         asked = await session.leaders()
         if topic is not None:
+            await session.require_all(topic=topic)
             having = {queues.brokerName for queues in (await known_route(session, topic)).queueDatas}
             asked = {name: address for name, address in asked.items() if name in having}
         told = await in_parallel(asked.values(), partial(_producers_at, session, group))
@@ -93,13 +94,8 @@ async def _producers(namesrv: str, group: str, topic: str | None, as_json: bool)
 
 
 async def _producers_at(session: Session, group: str, address: str) -> list[Connection]:
-    answer = await session.ask(
-        address,
-        RequestCode.GET_PRODUCER_CONNECTION_LIST,
-        {"producerGroup": group},
-        ok=(ResponseCode.SUCCESS, ResponseCode.SYSTEM_ERROR),  # the second: it knows no such group
-    )
-    return ProducerConnection.from_json(answer.body).connectionSet if answer.code == ResponseCode.SUCCESS else []
+    answer = await session.ask_optional(address, RequestCode.GET_PRODUCER_CONNECTION_LIST, {"producerGroup": group})
+    return [] if answer is None else ProducerConnection.from_json(answer.body).connectionSet
 
 
 @click.command("producer")
@@ -145,7 +141,7 @@ def consumer_status(
 ) -> None:
     """What the members of a consumer group say of themselves, and whether they subscribe alike.
 
-    Exit status 1 when they do not: then some messages reach nobody.
+    Exit status 1 when they do not: then some messages reach nobody. Also when a member does not respond.
     """
     run_async(partial(_status, namesrv, group, client, broker, stacks, as_json))
 
@@ -193,6 +189,8 @@ async def _status(
             _show_status(member, info, client is not None)
     if warnings:
         fail(f"the members of {group} subscribe differently, so some messages reach nobody: {'; '.join(warnings)}")
+    if silent := sorted(infos.keys() - running.keys()):
+        fail(f"the state of {', '.join(silent)} is unknown: {infos[silent[0]]}")
     if not as_json and client is None:
         click.echo(f"{len(members)} members, which subscribe alike")
 

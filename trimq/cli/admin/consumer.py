@@ -25,6 +25,7 @@ from trimq.cli.admin.session import (
     in_parallel,
     leaders,
     open_session,
+    require_all,
     tell_each,
     yes_option,
 )
@@ -41,7 +42,7 @@ from trimq.cli.output import (
     utc,
     with_client,
 )
-from trimq.errors import NoRoute
+from trimq.errors import Denied, NoRoute
 from trimq.message.names import (
     RETRY_PREFIX,
     check_group,
@@ -96,7 +97,7 @@ def list_groups(namesrv: str, as_json: bool) -> None:
 
 async def _list(namesrv: str, as_json: bool) -> None:
     async with open_session(namesrv) as session:
-        rows = await summaries(session)
+        rows = await _visible_summaries(session, None)
     if as_json:
         print_json([asdict(row) for row in rows])
         return
@@ -158,7 +159,7 @@ def consumer_progress(namesrv: str, group: str | None, topic: str | None, as_jso
 
 async def _one(namesrv: str, group: str, topic: str | None, as_json: bool) -> None:
     async with open_session(namesrv) as session:
-        leaders = await session.leaders()
+        leaders = await session.leaders(topic=topic or "")
         parts = await in_parallel(leaders.values(), partial(progress_at, session, group, topic or ""))
         known = [part for part in parts if part is not None]
         if not any(part.offsetTable for part in known) and group not in await groups_by_broker(session, leaders):
@@ -177,7 +178,7 @@ async def _one(namesrv: str, group: str, topic: str | None, as_json: bool) -> No
 
 async def _all(namesrv: str, topic: str | None, as_json: bool) -> None:
     async with open_session(namesrv) as session:
-        rows = [row for row in await summaries(session, topic) if topic is None or row.topics]
+        rows = [row for row in await _visible_summaries(session, topic) if topic is None or row.topics]
     if as_json:
         print_json([asdict(row) for row in rows])
         return
@@ -188,6 +189,23 @@ async def _all(namesrv: str, topic: str | None, as_json: bool) -> None:
     for row in rows:
         for warning in row.warnings:
             click.echo(f"warning: {row.group}: {warning}", err=True)
+
+
+async def _visible_summaries(session: Session, topic: str | None) -> list[Summary]:
+    """Brokers list only the groups that the account may see, so an empty list proves nothing without that right."""
+    at = await session.leaders(topic=topic or "")
+    rows = await summaries(session, topic, leaders=at)
+    if reason := await session.look_refusal(next(iter(at.values()))):
+        if not rows:
+            raise Denied(f"no consumer group is visible: {reason}", advice="")
+        click.echo("warning: only consumer groups that this account has rights for are listed", err=True)
+    return rows
+
+
+async def _no_such_group(session: Session, group: str, address: str) -> NoRoute:
+    """The error for a group that is in no broker's list. Raises the broker's refusal if it is merely hidden."""
+    await progress_at(session, group, "", address)
+    return NoRoute(f"consumer group {group} is not known", advice="trimq admin consumerGroupList shows all")
 
 
 async def summaries(
@@ -243,9 +261,8 @@ async def progress_at(session: Session, group: str, topic: str, addr: str) -> Co
 async def connected(session: Session, group: str, addr: str) -> tuple[ConsumerConnection, str] | None:
     """Who is connected to one broker; None when nobody is."""
     ext = ConsumerConnectionHeader(consumer_group=group).to_ext()
-    nobody = (ResponseCode.CONSUMER_NOT_ONLINE, ResponseCode.SYSTEM_ERROR)
-    answer = await session.ask(addr, RequestCode.GET_CONSUMER_CONNECTION_LIST, ext, ok=(ResponseCode.SUCCESS, *nobody))
-    if answer.code != ResponseCode.SUCCESS:
+    answer = await session.ask_optional(addr, RequestCode.GET_CONSUMER_CONNECTION_LIST, ext)
+    if answer is None:
         return None
     return ConsumerConnection.from_json(answer.body), answer.remark
 
@@ -340,9 +357,9 @@ def group_config(namesrv: str, group: str, as_json: bool) -> None:
         async with open_session(namesrv) as session:
             asked = await session.leaders()
             told = await in_parallel(asked.values(), partial(settings_at, session, group))
-        found = {name: settings for name, settings in zip(asked, told, strict=True) if settings}
-        if not found:
-            raise NoRoute(f"consumer group {group} is not known", advice="trimq admin consumerGroupList shows all")
+            found = {name: settings for name, settings in zip(asked, told, strict=True) if settings}
+            if not found:
+                raise await _no_such_group(session, group, next(iter(asked.values())))
         if as_json:
             print_json(found)
             return
@@ -381,7 +398,7 @@ async def _delete_group(
         targets = await leaders(session, cluster, broker)
         knowing = (await groups_by_broker(session, targets)).get(group)
         if not knowing:
-            raise NoRoute(f"consumer group {group} is not known", advice="trimq admin consumerGroupList shows all")
+            raise await _no_such_group(session, group, next(iter(targets.values())))
         targets = {name: targets[name] for name in knowing}
         if not yes:
             people = [each for each in await in_parallel(targets.values(), partial(connected, session, group)) if each]
@@ -617,6 +634,7 @@ def cut_create(namesrv: str, name: str, as_json: bool) -> None:
 def cut_list(namesrv: str, as_json: bool) -> None:
     """All cuts, the oldest first."""
     _show_cuts(with_client(namesrv, lambda mq: mq.admin.cuts()), as_json)
+    run_async(partial(require_all, namesrv))
 
 
 @cut.command("show")
@@ -701,6 +719,7 @@ def stats_all(namesrv: str, topic: str | None, active: bool, as_json: bool) -> N
 async def _stats_all(namesrv: str, topic: str | None, active: bool, as_json: bool) -> None:
     async with open_session(namesrv) as session:
         topics = [topic] if topic else [each for each in await session.topics() if not _internal(each)]
+        await session.require_all(topic=topic or "")
         at = await session.leaders()
         with progress("asking", len(topics)) as moved:
 
@@ -749,13 +768,8 @@ async def counted(session: Session, name: str, key: str, addresses: list[str]) -
     ext = StatsDataHeader(stats_name=name, stats_key=key).to_ext()
     rate, day = 0.0, 0
     for address in addresses:
-        answer = await session.ask(
-            address,
-            RequestCode.VIEW_BROKER_STATS_DATA,
-            ext,
-            ok=(ResponseCode.SUCCESS, ResponseCode.SYSTEM_ERROR),  # the second: nothing was counted yet
-        )
-        if answer.code == ResponseCode.SUCCESS:
+        answer = await session.ask_optional(address, RequestCode.VIEW_BROKER_STATS_DATA, ext)
+        if answer is not None:
             told = BrokerStatsData.from_json(answer.body)
             rate += told.statsMinute.tps
             day += told.statsDay.sum

@@ -513,11 +513,7 @@ def promote(namesrv: str, group: str, node: str, force: bool, as_json: bool) -> 
 async def _promote(namesrv: str, header: PromoteMasterHeader, as_json: bool) -> None:
     async with open_session(namesrv) as session:
         view = await find_group(session, header.group)
-        candidate = (view.replicas or {}).get(header.node)
-        if candidate is None or not candidate.addr:
-            known = ", ".join(sorted(view.replicas or {})) or "none answers"
-            raise NoRoute(f"{header.node} is no known replica of {header.group}", advice=f"replicas: {known}")
-        answer = await session.ask(candidate.addr, RequestCode.PROMOTE_MASTER, header.to_ext())
+        answer = await session.ask(_address_of(view, header.node), RequestCode.PROMOTE_MASTER, header.to_ext())
     may_lose = answer.ext.get("mayLose", "")
     if as_json:
         print_json({"group": header.group, "master": header.node, "may_lose": may_lose})
@@ -525,6 +521,14 @@ async def _promote(namesrv: str, header: PromoteMasterHeader, as_json: bool) -> 
     click.echo(f"{header.group}: {header.node} is master")
     if may_lose:
         click.echo(f"what may be lost: {may_lose}")
+
+
+def _address_of(view: GroupView, node: str) -> str:
+    replica = (view.replicas or {}).get(node)
+    if replica is None or not replica.addr:
+        known = ", ".join(sorted(view.replicas or {})) or min(view.refusals.values(), default="none answers")
+        raise NoRoute(f"{node} is no known replica of {view.name}", advice=f"replicas: {known}")
+    return replica.addr
 
 
 @click.command("trust-log")
@@ -548,12 +552,7 @@ def trust_log(namesrv: str, group: str, node: str, address: str, accept_loss: bo
 async def _trust(namesrv: str, header: TrustLogHeader, address: str, as_json: bool) -> None:
     async with open_session(namesrv) as session:
         if not address:
-            view = await find_group(session, header.group)
-            candidate = (view.replicas or {}).get(header.node)
-            if candidate is None or not candidate.addr:
-                known = ", ".join(sorted(view.replicas or {})) or "none answers"
-                raise NoRoute(f"{header.node} is no known replica of {header.group}", advice=f"replicas: {known}")
-            address = candidate.addr
+            address = _address_of(await find_group(session, header.group), header.node)
         answer = await session.ask(address, RequestCode.TRUST_LOG, header.to_ext())
     may_lose = answer.ext.get("mayLose", "")
     if as_json:

@@ -112,7 +112,7 @@ async def _find(
 @namesrv_option
 @json_option
 def track(id: str, topic: str, namesrv: str, as_json: bool) -> None:
-    """Who has consumed a message."""
+    """Who has consumed a message. Exit status 1 if that is unknown for a consumer group."""
 
     async def run() -> None:
         import trimq
@@ -123,6 +123,7 @@ def track(id: str, topic: str, namesrv: str, as_json: bool) -> None:
             print_json(_plain(tracks))
         else:
             _print_tracks(tracks)
+        _require_known(tracks)
 
     run_async(run)
 
@@ -175,6 +176,8 @@ async def _consume(namesrv: str, id: str, topic: str, group: str, client: str, a
         print_json({"result": result.consumeResult, "ms": result.spentTimeMills, "remark": result.remark})
     else:
         click.echo(f"{result.consumeResult} after {result.spentTimeMills} ms {result.remark or ''}".rstrip())
+    if result.consumeResult not in ("CR_SUCCESS", "CR_COMMIT"):
+        fail(f"{client} did not process the message: {result.consumeResult}")
 
 
 _group = click.option("-g", "--group", help="With -d: this consumer group processes it once more.")
@@ -216,16 +219,18 @@ def _query(namesrv: str, id: str, topic: str, group: str | None, client: str | N
 
     async def run() -> None:
         import trimq
+        from trimq.client.admin import UNTRACKABLE
 
         async with trimq.connect(namesrv) as mq:
             found = await _one(mq, id, topic)
             tracks = await mq.admin.track(found)
         if as_json:
             print_json({**fields(found), "tracks": _plain(tracks)})
-            return
-        _print(found)
-        click.echo()
-        _print_tracks(tracks)
+        else:
+            _print(found)
+            click.echo()
+            _print_tracks(tracks)
+        _require_known([each for each in tracks if each.detail != UNTRACKABLE])
 
     run_async(run)
 
@@ -326,6 +331,11 @@ async def _one(mq: trimq.Client, id: str, topic: str) -> trimq.Received:
 
 def _plain(tracks: Sequence[Track]) -> list[dict[str, str]]:
     return [{"group": each.group, "track": each.kind.value, "detail": each.detail} for each in tracks]
+
+
+def _require_known(tracks: Sequence[Track]) -> None:
+    if unknown := [each for each in tracks if each.kind.value == "UNKNOWN"]:
+        fail(f"whether {', '.join(each.group for each in unknown)} consumed it is unknown: {unknown[0].detail}")
 
 
 def _print_tracks(tracks: Sequence[Track]) -> None:

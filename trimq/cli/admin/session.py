@@ -38,6 +38,7 @@ __all__ = [
     "leaders",
     "open_session",
     "replicas",
+    "require_all",
     "tell_each",
     "yes_option",
 ]
@@ -110,12 +111,13 @@ class Session:
                 return None
             raise
 
-    async def sees_everything(self, addr: str) -> bool:
-        """False if this broker's lists hold only what the account has rights for."""
-        ok = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+    async def look_refusal(self, addr: str) -> str:
+        """Why this broker's lists hold only what the account has rights for; empty if they are complete."""
         if not self.logged_in:
-            return True
-        return (await self.ask(addr, RequestCode.GROUP_STATUS, ok=ok)).code != ResponseCode.NO_PERMISSION
+            return ""
+        ok = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+        answer = await self.ask(addr, RequestCode.GROUP_STATUS, ok=ok)
+        return answer.remark if answer.code == ResponseCode.NO_PERMISSION else ""
 
     @property
     def namesrvs(self) -> list[str]:
@@ -222,6 +224,12 @@ async def open_session(namesrv: str) -> AsyncIterator[Session]:
         **login_of(os.environ),
     ) as client:
         yield Session(client, namesrv)
+
+
+async def require_all(namesrv: str, cluster: str | None = None, *, topic: str = "") -> None:
+    """`Session.require_all`, for a command that has printed what the other replica groups hold."""
+    async with open_session(namesrv) as session:
+        await session.require_all(cluster, topic=topic)
 
 
 cluster_option: Callable[[Any], Any] = click.option(

@@ -16,8 +16,10 @@ from trimq.cli.admin.session import (
     broker_option,
     cluster_option,
     in_parallel,
+    leader_of,
     leaders,
     open_session,
+    require_all,
     tell_each,
     yes_option,
 )
@@ -95,11 +97,12 @@ async def _topic_list(namesrv: str, cluster: str | None, as_json: bool) -> None:
         )
     if as_json:
         print_json([asdict(row) for row in rows])
-        return
-    print_table(
-        ["topic", "kind", "read", "write", "brokers"],
-        [[row.topic, row.kind, row.read_queues, row.write_queues, " ".join(row.brokers)] for row in rows],
-    )
+    else:
+        print_table(
+            ["topic", "kind", "read", "write", "brokers"],
+            [[row.topic, row.kind, row.read_queues, row.write_queues, " ".join(row.brokers)] for row in rows],
+        )
+    await require_all(namesrv, cluster)
 
 
 def _kind(topic: str) -> str:
@@ -137,6 +140,7 @@ async def _topic_route(namesrv: str, topic: str, as_json: bool) -> None:
 async def known_route(session: Session, topic: str) -> TopicRouteData:
     route = await session.route(topic)
     if route is None:
+        await session.require_all(topic=topic)
         raise NoRoute(
             f"topic {topic} does not exist, or none of its brokers is up",
             advice=f"create it: trimq admin updateTopic -t {topic}",
@@ -218,7 +222,7 @@ def update_perm(namesrv: str, topic: str, perm: str, cluster: str | None, broker
                 await session.ask(address, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
                 return {"permission": (_perm(config.perm), _perm(header.perm))}
 
-            await tell_each(topic, await leaders(session, cluster, broker), change, as_json)
+            await tell_each(topic, await leaders(session, cluster, broker, topic=topic), change, as_json)
 
     run_async(run)
 
@@ -227,6 +231,7 @@ async def _config_at(session: Session, topic: str, address: str) -> TopicConfig:
     answer = await session.ask(address, RequestCode.GET_ALL_TOPIC_CONFIG)
     config = TopicConfigTable.from_json(answer.body).topicConfigTable.get(topic)
     if config is None:
+        await queue_offsets(session, topic, address)  # raises the refusal, if the topic is merely hidden
         raise NoRoute(f"{address} has no topic {topic}", advice=f"trimq admin topicRoute -t {topic}")
     return config
 
@@ -247,10 +252,10 @@ def _unchanged(config: TopicConfig, *, perm: int, attributes: str = "") -> Creat
 
 async def _holders(session: Session, topic: str, cluster: str | None, broker: str | None) -> dict[str, str]:
     """Those of the leaders that have the topic. Raises `NoRoute` when none has, or one that has is missing."""
-    targets = await leaders(session, cluster, broker)
+    targets = await leaders(session, cluster, broker, topic=topic)
     route = None if broker else await session.route(topic)
     for each in route.brokerDatas if route is not None else ():
-        if each.brokerName not in targets and cluster in (None, each.cluster):
+        if leader_of(each) is None and cluster in (None, each.cluster):
             raise NoRoute(f"{each.brokerName} has {topic} and no leader", advice="wait for one, or name others with -b")
     stats = await in_parallel(targets.values(), partial(queue_offsets, session, topic))
     holding = {name: targets[name] for name, found in zip(targets, stats, strict=True) if found is not None}
@@ -450,7 +455,8 @@ def topic_status(namesrv: str, topic: str, cluster: str | None, as_json: bool) -
 async def _topic_status(namesrv: str, topic: str, cluster: str | None, as_json: bool) -> None:
     async with open_session(namesrv) as session:
         await known_route(session, topic)
-        found = await in_parallel((await session.leaders(cluster)).values(), partial(queue_offsets, session, topic))
+        at = await session.leaders(cluster, topic=topic)
+        found = await in_parallel(at.values(), partial(queue_offsets, session, topic))
     queues = sorted(
         ((mq, each) for stats in found if stats is not None for mq, each in stats.items()),
         key=lambda item: (item[0].brokerName, item[0].queueId),
