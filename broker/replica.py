@@ -73,6 +73,9 @@ class _Front:
         self.on_frames: Callable[[Connection, Sequence[bytes]], bool]
         """No connection is served before the front is open."""
 
+    def screen(self, conn: Connection, head: bytes, size: int) -> bool:
+        return self._wired is not None and self._wired.dispatcher.screen(conn, head, size)
+
     def on_closed(self, conn: Connection) -> None:
         if self._wired is not None:
             for tell in self._wired.on_close:
@@ -158,7 +161,7 @@ async def open_replica(
         if tls is not None:
             tls.context()  # files that cannot be used stop the start
         grpc = GrpcClients()
-        server = RemotingServer(front, limits=limits, tls=tls, grpc=grpc)
+        server = RemotingServer(front, limits=limits, tls=tls, grpc=grpc, screen=front.screen)
         gated = _GatedNetwork(env.network, front.opened)
         port: int = await listeners.start(partial(server.serve, gated, config.bind_address, config.listen_port))
         doors = await open_doors(listeners, gated, server, config, port)

@@ -196,7 +196,7 @@ async def serve_namesrv(
             **Decisions().kinds,
         }
         grpc.open(kinds, settings, GrpcRequests(server, brokers, nursery).serve)
-        remoting = RemotingServer(server, limits=limits or Limits(), tls=tls, grpc=grpc)
+        remoting = RemotingServer(server, limits=limits or Limits(), tls=tls, grpc=grpc, screen=server.limits.refuses)
         try:
             port = await nursery.start(remoting.serve, network, config.bind_address, config.listen_port)
         except OSError as error:

@@ -39,11 +39,12 @@ from broker.server.request import IsLogical, Refused, Request, Typed
 from broker.server.worker_pool import Lane
 from trimq.errors import ProtocolError
 from trimq.remoting.request_limits import RequestLimits
-from trimq.remoting.server import ReplyTo
+from trimq.remoting.server import Connection, ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command, decode, encode_response, response_to
 from trimq.wire.headers.base import Header
 from trimq.wire.requests import peek_code
+from trimq.wire.signature import SIGNATURE
 
 __all__ = ["REFUSALS", "Dispatcher", "Needs", "Route", "hot", "slow"]
 
@@ -216,6 +217,18 @@ class Dispatcher:
             return self._serve(reply, frames, forwarded=False)
         finally:
             self._gate.form()
+
+    def screen(self, conn: Connection, head: bytes, size: int) -> bool:
+        """Refuse a large frame by its header if it is over its limit, or unsigned while accounts are on."""
+        if self._limits.refuses(conn, head, size):
+            self.refused += 1
+            return True
+        if not self._access.on or conn.known:
+            return False
+        command = decode(head)
+        if command.is_response:
+            return True  # the broker asks nothing of a client that has not logged in
+        return not command.ext.get(SIGNATURE) and not self._access.admitted(conn, [head], self._rights)
 
     def serve_forwarded(self, reply: ReplyTo, frames: Sequence[bytes]) -> None:
         """Handle what another replica forwarded, or what was parked here until this replica became the leader.

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 
 import pytest
+import trio
 from trio.testing import MockClock
 
+from tests.auth.test_access import ADMIN, with_accounts
 from tests.auth.test_rights import RIGHTS
-from tests.broker.support import open_local
+from tests.broker.support import open_local, open_user
 from tests.namesrv.support import client_of, namesrv_running
 from trimq.errors import ProtocolError
 from trimq.remoting.request_limits import BODY_LIMITS, DEFAULT_LIMIT, FIELDS_MAX, NAME_MAX
@@ -16,8 +18,8 @@ from trimq.wire.body import fastjson
 from trimq.wire.body.heartbeat import LockRequest
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode, SerializeType
-from trimq.wire.command import Command
-from trimq.wire.frame import MAX_FRAME_BYTES
+from trimq.wire.command import Command, decode, encode
+from trimq.wire.frame import MAX_FRAME_BYTES, FrameDecoder
 
 BOUNDED_BY_THE_FRAME = {
     Code.SEND_MESSAGE, Code.SEND_MESSAGE_V2, Code.SEND_BATCH_MESSAGE, Code.SEND_ATOMIC, Code.SEND_REPLY_MESSAGE,
@@ -105,5 +107,37 @@ async def test_a_second_code_in_the_header_borrows_no_limit(autojump_clock: Mock
     frame = len(header).to_bytes(4) + header + b'{"clientID":"c"}'.ljust(5 << 20)
     async with open_local() as (replica, _, world):
         stream = await world.at("10.0.9.7").connect("10.0.0.1", replica.port)
-        await stream.send_all(len(frame).to_bytes(4) + frame)
-        assert await stream.receive_some(100) == b""
+        await stream.send_all(len(frame).to_bytes(4) + frame[:1000])
+        with trio.fail_after(5):
+            assert await stream.receive_some(100) == b""
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize(
+    ("code", "refusal"),
+    [(Code.HELLO, ResponseCode.MESSAGE_ILLEGAL), (Code.SEND_MESSAGE_V2, ResponseCode.NO_PERMISSION)],
+)
+async def test_a_large_frame_is_refused_before_its_body_arrives(
+    autojump_clock: MockClock, code: int, refusal: int
+) -> None:
+    async with with_accounts() as (replica, *_, world):
+        stream = await world.at("10.0.9.7").connect("10.0.0.1", replica.port)
+
+        async def response() -> tuple[int, int]:
+            with trio.fail_after(5):
+                [frame] = FrameDecoder().feed(await stream.receive_some(1 << 20))
+            return decode(frame).opaque, decode(frame).code
+
+        large = encode(Command(code=code, opaque=1, body=bytes(1 << 20)))
+        for piece in (large[:6], large[6:20], large[20:1000]):
+            await stream.send_all(piece)
+            await trio.sleep(0.1)
+        assert await response() == (1, refusal)
+        await stream.send_all(large[1000:] + encode(Command(code=Code.HELLO, opaque=2)))
+        assert await response() == (2, ResponseCode.SUCCESS)
+
+
+@pytest.mark.trio
+async def test_a_large_signed_send_may_be_the_first_request(autojump_clock: MockClock) -> None:
+    async with with_accounts() as (replica, *_, world), open_user(world, replica.address, account=ADMIN) as user:
+        assert (await user.send("T", bytes(4 << 20))).code == 0

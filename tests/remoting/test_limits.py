@@ -219,3 +219,18 @@ async def test_handshakes_up_to_the_limit_may_be_under_way(
         await begun[0].aclose()
         await trio.testing.wait_all_tasks_blocked()
         await shake(network)
+
+
+async def test_those_who_have_not_logged_in_share_a_smaller_budget(autojump_clock: object) -> None:
+    locked = Locked()
+    async with serving(locked, Limits(strangers_held_max_bytes=100 * KIB)) as (network, server):
+        known, small, large = [await network.open() for _ in range(3)]
+        await known.send_all(request(1, b"secret"))
+        await read_frames(known, 1)
+        frame = request(2, bytes(500 * KIB) + b"secret")
+        for stream, size in ((known, 400 * KIB), (large, 70 * KIB), (small, 40 * KIB)):
+            await stream.send_all(frame[:size])
+            await trio.testing.wait_all_tasks_blocked()
+        assert [conn.close_reason for conn in locked.closed] == ["connections that have not logged in hold too much"]
+        assert await large.receive_some(1) == b""
+        assert server.statistics().held_bytes == 440 * KIB

@@ -269,7 +269,7 @@ class Server(Protocol):
 
     def held(self, conn: Any, size: int) -> None: ...
 
-    def released(self, size: int) -> None: ...
+    def released(self, conn: Any, size: int) -> None: ...
 
     def evict(self, conn: Any, reason: str) -> None: ...
 
@@ -597,7 +597,7 @@ class GrpcConnection:
         if change > 0:
             self._server.held(self._link, change)
         elif change:
-            self._server.released(-change)
+            self._server.released(self._link, -change)
         if queued > limits.queued_max_bytes:
             self._server.evict(self._link, "the client does not read its answers")
         elif queued > limits.queued_high_bytes:
@@ -642,6 +642,6 @@ class GrpcConnection:
         self._ended = True
         for call in list(self._calls.values()):
             self._forget(call, delivered=False)
-        self._server.released(self.held_bytes)
+        self._server.released(self._link, self.held_bytes)
         self.held_bytes = 0
         self._tell(self._service.on_closed, self)

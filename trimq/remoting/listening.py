@@ -74,6 +74,9 @@ class Limits:
     held_max_bytes: int = 512 * MIB
     """Half frames and queued answers of all connections together; above it the heaviest connection is closed."""
 
+    strangers_held_max_bytes: int = 128 * MIB
+    """The same for those that have not logged in. A signature covers the body, so a first send has to be buffered."""
+
     half_frame_s: float = 30.0
     """A begun frame must be finished, or grow by `half_frame_progress_bytes`, within this time."""
 

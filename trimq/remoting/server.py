@@ -49,6 +49,7 @@ __all__ = [
     "RemotingServer",
     "Replies",
     "ReplyTo",
+    "Screen",
     "ServerStatistics",
     "Service",
     "serve_remoting",
@@ -59,11 +60,21 @@ log = logging.getLogger(__name__)
 DEFAULT_LIMITS = Limits()
 
 TLS_ONLY = "this port takes TLS only (trimq: tls=, or TRIMQ_CA=certs/ca.pem; Java: -Dtls.enable=true)"
+SCREENED_BYTES = 64 * 1024
+"""A longer frame is shown to `Screen` before its body is buffered."""
 ILLEGAL, BUSY = ResponseCode.MESSAGE_ILLEGAL, ResponseCode.SYSTEM_BUSY
 
 
 def _header_end(frame: bytes) -> int:
     return 4 + int.from_bytes(frame[1:4])
+
+
+class Screen(Protocol):
+    """Decides from its header whether a large frame is worth buffering."""
+
+    def __call__(self, conn: Connection, head: bytes, size: int, /) -> bool:
+        """`head` is the frame up to its body, `size` its length. True: it is refused, and has had its response."""
+        ...
 
 
 class Service(Protocol):
@@ -143,6 +154,7 @@ class Connection:
         "_passing",
         "_read_scope",
         "_room",
+        "_screened",
         "_send_promptly",
         "_server",
         "_tasks",
@@ -160,6 +172,7 @@ class Connection:
         "local",
         "lost",
         "peer",
+        "stranger_bytes",
         "stream",
     )
 
@@ -178,6 +191,8 @@ class Connection:
         self.frames_read = 0
         self.known = False
         """A request of this client was served."""
+        self.stranger_bytes = 0
+        """Its part of `Limits.strangers_held_max_bytes`."""
         self.grpc: GrpcConnection | None = None
         """Since the client speaks it."""
         self.stream = stream
@@ -198,6 +213,8 @@ class Connection:
         self._room: trio.Event | None = None
         self._read_scope = trio.CancelScope()
         self._close_reason = ""
+        self._screened = False
+        """The unfinished frame has passed the server's `Screen`."""
 
     def __repr__(self) -> str:
         return f"<Connection {self.id} {self.peer}>"
@@ -252,7 +269,7 @@ class Connection:
             while outbox:
                 piece = outbox.take()
                 sent = self._send_promptly(piece)
-                self._server.released(sent)
+                self._server.released(self, sent)
                 if sent < len(piece):
                     outbox.put_back(piece[sent:])
                     break
@@ -273,7 +290,7 @@ class Connection:
         """Close without sending what is queued."""
         self.lost = True
         self.close(reason)
-        self._server.released(self._outbox.clear())
+        self._server.released(self, self._outbox.clear())
         self._tasks.cancel_scope.cancel()
 
     async def _read(self, service: Service) -> None:
@@ -370,6 +387,8 @@ class Connection:
             raise
         self._note_progress(len(data), frames)
         self._server.held(self, decoder.pending_bytes - before)
+        if frames:
+            self._screened = False
         if before + len(data) > MAX_HEADER_BYTES:
             frames = [frame for frame in frames if not frame[1] or not self._skip(frame)]
         if frames:
@@ -382,8 +401,24 @@ class Connection:
                         return
                     self._serve(service, frames[at : at + limit])
                     await trio.lowlevel.checkpoint()
+        if not self._screened and decoder.pending_length > SCREENED_BYTES:
+            self._screen()
         if self._outbox.size > self._server.limits.queued_high_bytes and not self.closed:
             await self._wait_for_room()
+
+    def _screen(self) -> None:
+        """Drop the unfinished frame if its header has arrived and is reason enough to refuse it."""
+        decoder, screen = self.decoder, self._server.screen
+        header_end = _header_end(decoder.pending_start(4))
+        if screen is None or header_end > min(4 + MAX_HEADER_BYTES, decoder.pending_bytes - 4):
+            return
+        if screen(self, decoder.pending_start(header_end), decoder.pending_length):
+            self._server.released(self, decoder.pending_bytes)
+            decoder.skip()
+            self.half_frame_since = math.inf
+            self.frames_read += 1
+        else:
+            self._screened = True
 
     async def _explain(self, error: FrameTooLarge) -> None:
         """Answer the request whose frame is too large, and let its client send on for a moment.
@@ -457,7 +492,7 @@ class Connection:
                 try:
                     await self.stream.send_all(piece)
                 finally:
-                    self._server.released(len(piece))
+                    self._server.released(self, len(piece))
                 self.last_activity = trio.current_time()
                 if self._room is not None and outbox.size <= low:
                     self._room.set()
@@ -495,8 +530,10 @@ class RemotingServer:
         limits: Limits = DEFAULT_LIMITS,
         tls: ServerTls | None = None,
         grpc: GrpcService | None = None,
+        screen: Screen | None = None,
     ) -> None:
         self.limits = limits
+        self.screen = screen
         self.tls = tls.with_http2() if tls is not None and grpc is not None else tls
         """Without it, clients that begin with TLS are turned away."""
         self.grpc = grpc
@@ -514,6 +551,7 @@ class RemotingServer:
         self._refused = 0
         self._refusing = 0
         self._held_bytes = 0
+        self._stranger_bytes = 0
         self._draining = False
         self._empty = trio.Event()
 
@@ -571,11 +609,11 @@ class RemotingServer:
                     conn._tasks.cancel_scope.deadline = trio.current_time() + self.limits.goodbye_s
         finally:
             del self._connections[conn.id]
-            self._strangers.pop(conn.id, None)
+            self._drop_stranger(conn)
             self._by_host[host] -= 1
             if not self._by_host[host]:
                 del self._by_host[host]
-            self.released(conn._outbox.clear() + conn.decoder.pending_bytes)
+            self.released(conn, conn._outbox.clear() + conn.decoder.pending_bytes)
             log.debug("connection closed", extra={"peer": conn.peer, "reason": conn.close_reason})
             self._tell_closed(conn)
             if self._draining and not self._connections:
@@ -608,7 +646,7 @@ class RemotingServer:
     def _make_room(self) -> None:
         """Close the connection that has waited longest without logging in: those of others need moments."""
         oldest = next(iter(self._strangers.values()))
-        del self._strangers[oldest.id]
+        self._drop_stranger(oldest)
         self.complaints.warning(
             "connection closed: too many have not logged in", oldest.peer, limit=self.limits.strangers
         )
@@ -616,7 +654,11 @@ class RemotingServer:
 
     def introduced(self, conn: Connection) -> None:
         """A request of this client was served."""
-        self._strangers.pop(conn.id, None)
+        self._drop_stranger(conn)
+
+    def _drop_stranger(self, conn: Connection) -> None:
+        if self._strangers.pop(conn.id, None) is not None:
+            self._stranger_bytes -= conn.stranger_bytes
 
     async def _read(self, conn: Connection) -> None:
         """Run the connection's reader and give every way in which it can end its reason and its log line."""
@@ -641,15 +683,25 @@ class RemotingServer:
     def held(self, conn: Connection, size: int) -> None:
         """Account for bytes that we keep for a client; closes who goes too far."""
         self._held_bytes += size
+        if not conn.known and conn.id in self._strangers:
+            conn.stranger_bytes += size
+            self._stranger_bytes += size
         if conn.queued > self.limits.queued_max_bytes:
             self.evict(conn, "the client does not read its answers")
+        elif self._stranger_bytes > self.limits.strangers_held_max_bytes:
+            heaviest = max(self._strangers.values(), key=lambda c: (c.stranger_bytes, c.id))
+            self._drop_stranger(heaviest)
+            self.evict(heaviest, "connections that have not logged in hold too much")
         elif self._held_bytes > self.limits.held_max_bytes:
             heaviest = max(self._connections.values(), key=lambda c: (c.held_bytes, c.id))
             self.evict(heaviest, "all connections together hold too much")
 
-    def released(self, size: int) -> None:
+    def released(self, conn: Connection, size: int) -> None:
         """The opposite of `held`."""
         self._held_bytes -= size
+        if not conn.known and conn.id in self._strangers:
+            conn.stranger_bytes -= size
+            self._stranger_bytes -= size
 
     def evict(self, conn: Connection, reason: str) -> None:
         """Close the connection of a client for whom too much is kept."""

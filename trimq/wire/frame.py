@@ -36,18 +36,34 @@ class FrameDecoder:
     After an error the stream has no frame boundary any more: the connection must be closed.
     """
 
-    __slots__ = ("_buffer", "_max_length", "_wanted")
+    __slots__ = ("_buffer", "_max_length", "_skipping", "_wanted")
 
     def __init__(self, max_bytes: int = MAX_FRAME_BYTES) -> None:
         self._max_length = max_bytes - 4
         self._buffer = bytearray()
         self._wanted = 0
         """Bytes that must be in the buffer before another look at it is worth while."""
+        self._skipping = 0
+        """Bytes still to come of a frame that was dropped."""
 
     @property
     def pending_bytes(self) -> int:
         """Bytes kept of a frame that is not complete yet."""
         return len(self._buffer)
+
+    @property
+    def pending_length(self) -> int:
+        """The length of the unfinished frame, without its length word; 0 while it is not known."""
+        return self._wanted - 4 if self._buffer else 0
+
+    def pending_start(self, size: int) -> bytes:
+        """Up to `size` bytes of the unfinished frame, without its length word."""
+        return bytes(self._buffer[4 : 4 + size])
+
+    def skip(self) -> None:
+        """Drop the unfinished frame, whose length is known, and the rest of it as it arrives."""
+        self._skipping = self._wanted - len(self._buffer)
+        self._buffer.clear()
 
     def feed(self, data: bytes) -> list[bytes]:
         """Add received bytes and return the frames that they complete, oldest first.
@@ -55,6 +71,10 @@ class FrameDecoder:
         Raises `FrameTooLarge` for a length word over the limit and `ProtocolError` for one below 4. Frames that the
         same call completed before the bad one are dropped with the connection.
         """
+        if self._skipping:
+            skipped = min(self._skipping, len(data))
+            self._skipping -= skipped
+            data = data[skipped:]
         buffer = self._buffer
         if buffer:
             buffer += data
