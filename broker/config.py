@@ -2,8 +2,9 @@
 
 One `-c` file is one replica of one group. Fields are snake case; each names the key that sets it, its older spellings,
 how its text is read and what is allowed. A bad value stops the start with key, value and allowed range; a key we do not
-have is reported once, by name; keys of RocketMQ's that mean nothing here are accepted with a reason
-(`NO_EFFECT`). What a file may hold: `trimq.typed_text`.
+have is reported once, by name, unless it is about security (`trimq.security_keys`); keys of RocketMQ's that
+mean nothing here are accepted with a reason (`NO_EFFECT`).
+What a file may hold: `trimq.typed_text`.
 
 Defaults are RocketMQ's unless the field says otherwise. Our own keys are few: `replicationStrategy`,
 `raftHeartbeatMs`, `raftElectionMs`, `raftUnsafeAsyncFlush`, `duplicateWindowSeconds`, `fileReservedSeconds`,
@@ -29,6 +30,7 @@ from broker.store.retention import RetentionConfig
 from trimq import typed_values as values
 from trimq.remoting.address_page import page_of
 from trimq.remoting.tls import ServerTls
+from trimq.security_keys import Protection, check_ignored, check_tls
 from trimq.typed_text import Settings, read_settings, real_path
 from trimq.typed_values import ConfigError, Parser, Unclear, address, known_key, milliseconds, nearest, parts
 from trimq.wire.signature import Credentials, account
@@ -602,10 +604,9 @@ class BrokerConfig:
             raise ConfigError(f"mappedFileSizeCommitLog = {self.segment_bytes}: allowed is a multiple of 4096")
         if self.fetch_namesrv and not self.namesrv and not self.address_server:
             raise ConfigError("fetchNamesrvAddrByAddressServer = 'true': needs rmqAddressServerDomain (or namesrvAddr)")
-        if self.tls_mode is TlsMode.ENFORCING and not self.tls_certificate:
-            raise ConfigError("tls.server.mode = 'enforcing': needs tls.server.certPath and tls.server.keyPath")
-        if bool(self.tls_certificate) != bool(self.tls_key):
-            raise ConfigError("tls.server.certPath and tls.server.keyPath: both are needed, or none")
+        check_tls(self.tls_mode, self.tls_certificate, self.tls_key, self.tls_authority)
+        if self.acl_file and not self.acl:
+            raise ConfigError("aclFile is read only with aclEnable=true")
         if self.peers_proven and self.inner_account is None:
             raise ConfigError("peerAuthenticationRequired = 'true': needs innerClientAuthenticationCredentials")
         if self.listen_port == 1:
@@ -714,7 +715,11 @@ def parse_settings(settings: Mapping[str, str], *, defaults: Mapping[str, str] |
         notices.append(
             f"maxMessageSize = {wanted_bytes}: {_MESSAGE_BYTES_MAX} bytes is the most here; larger messages are refused"
         )
-    return Loaded(replace(BrokerConfig(), **found).check(), tuple(notices))
+    config = replace(BrokerConfig(), **found).check()
+    provided = Protection(config.tls, config.acl, bool(config.tls_trusted))
+    for key in unknown:
+        check_ignored(key, settings.get(key, ""), _SPELLINGS, provided)
+    return Loaded(config, tuple(notices))
 
 
 def _spelled(key: str) -> str:

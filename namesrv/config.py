@@ -24,6 +24,7 @@ from typing import Any, Final, NamedTuple
 from trimq import typed_values as values
 from trimq.remoting.listening import host_of
 from trimq.remoting.tls import ServerTls
+from trimq.security_keys import Protection, check_ignored, check_tls
 from trimq.typed_text import Settings, read_properties, read_settings, real_path
 from trimq.typed_values import ConfigError, Parser, Unclear, parts
 from trimq.wire.command import decode, encode
@@ -186,7 +187,13 @@ def _parsed(settings: Settings, base: NamesrvConfig | None) -> tuple[NamesrvConf
         except ConfigError as error:
             raise settings.placed(error) from None
         found[KEYS[known]] = ";".join(value) if known == "adminAllowFrom" else value
-    return replace(base or NamesrvConfig(), **found), notices
+    config = replace(base or NamesrvConfig(), **found)
+    paths = config.tls_server_cert_path, config.tls_server_key_path, config.tls_server_trust_cert_path
+    check_tls(config.tls_server_mode, *paths)
+    for key, text in settings.items():
+        if values.known_key(key, KEYS) is None:
+            check_ignored(key, text, KEYS, Protection(config.tls))
+    return config, notices
 
 
 def read(

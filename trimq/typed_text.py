@@ -13,7 +13,7 @@ from __future__ import annotations
 import codecs
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -226,12 +226,23 @@ def read_toml(content: str) -> Settings:
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(_not_toml(str(error), rows)) from None
     found = Settings()
-    for key, value in table.items():
-        line = next((at for at, row in enumerate(rows, 1) if re.match(rf"""[\s\["']*{re.escape(key)}\b""", row)), 0)
+    for key, value in _flattened(table):
+        last = re.escape(key.rpartition(".")[2])
+        starts = (rf"""[\s\["']*{name}\b""" for name in (re.escape(key), rf"""(?:\w+\.)*{last}"""))
+        line = next((at for start in starts for at, row in enumerate(rows, 1) if re.match(start, row)), 0)
         if isinstance(value, dict):
             raise ConfigError(f"line {line}: [{key}]: keys stand at the top level, without tables")
         found.put(key, ";".join(map(_text, value)) if isinstance(value, list) else _text(value), line)
     return found
+
+
+def _flattened(table: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:
+    """TOML reads a dotted key such as `tls.server.mode` as nested tables: join those again."""
+    for key, value in table.items():
+        if isinstance(value, dict) and (prefix or key.lower() == "tls"):
+            yield from _flattened(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value
 
 
 def _text(value: object) -> str:
@@ -246,6 +257,7 @@ def _not_toml(error: str, rows: list[str]) -> str:
     if UNDECODED.search(row):
         return f"line {place[1]}: letters in a code page that the file does not name: save the file as UTF-8"
     hidden = "" if row.isprintable() else "; it has an invisible character, so type it anew"
+    row = re.sub(r"(?i)(password|secret).*", r"\1...", row)
     return (
         f"line {place[1]}: {row!r} is not TOML: {error.replace(place[0], '')}{hidden}"
         """; write key = "text", key = 10911 or key = true"""

@@ -134,8 +134,13 @@ def nearest(key: str, known: Iterable[str]) -> str:
 
 
 def hidden() -> Parser:
-    """A password: any text, and never shown."""
-    return Parser(str, "a password", secret=True)
+    """A password, which is never shown. Quotes around it are dropped; `#` and `//` in it begin no comment."""
+
+    def read(value: str) -> str:
+        quoted = _QUOTED.fullmatch(value)
+        return value if quoted is None else next(found for found in quoted.groups() if found is not None)
+
+    return Parser(read, "a password", literal=True, secret=True)
 
 
 # --- numbers, sizes, durations

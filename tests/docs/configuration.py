@@ -38,7 +38,8 @@ A broker reads one file per replica (`trimq-broker -c FILE`, several for several
 `deploy/conf`. The letter case of keys does not count, and numbers may name their unit: `48h`, `64MiB`, `75%`.
 
 A value that cannot be used stops the start, with key, value and what is allowed. A key that nobody knows is ignored and
-reported once, with the one that was probably meant.
+reported once, with the one that was probably meant. A key about access control or TLS that would have no effect stops the
+start. A `#` after a value begins a comment, except in a password.
 
 A changed file counts after a restart. The last column has the exceptions:
 
