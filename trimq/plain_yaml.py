@@ -1,7 +1,7 @@
 """A YAML file as texts, lists and mappings: what RocketMQ's `plain_acl.yml` is made of.
 
-A value without quotes is what YAML 1.1 takes it for, written out again, as RocketMQ does: `01234567` is an octal
-number.
+Values are text. Where YAML 1.1, and so RocketMQ, would read another text than the one that is written (`01234567` is an
+octal number), either could be meant, and the file is refused. So is a key that occurs twice in one mapping.
 """
 
 from __future__ import annotations
@@ -30,7 +30,28 @@ class YamlMapping(dict[str, YamlValue]):
 
 
 class _Loader(yaml.SafeLoader):
-    """Keeps the lines of mappings."""
+    """Keeps the lines of mappings, and refuses repeated keys."""
+
+    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:  # Any: as the stubs have it
+        node = super().compose_mapping_node(anchor)
+        seen = set()
+        for key in (key for key, _ in node.value if isinstance(key, yaml.ScalarNode)):
+            if key.value in seen:
+                problem = f"{key.value[:40]} occurs twice: remove one, or begin a new entry with a dash"
+                raise yaml.MarkedYAMLError(problem=problem, problem_mark=key.start_mark)
+            seen.add(key.value)
+        return node
+
+
+def _number(loader: _Loader, node: yaml.ScalarNode) -> str:
+    try:
+        read = str(yaml.SafeLoader.yaml_constructors[node.tag](loader, node))
+    except (ValueError, IndexError):
+        read = None
+    if read != node.value:
+        problem = "YAML reads this value as a number and changes its digits: it needs quotes"
+        raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
+    return str(node.value)
 
 
 def _mapping(loader: _Loader, node: yaml.MappingNode) -> Iterator[dict[Any, Any]]:
@@ -41,6 +62,10 @@ def _mapping(loader: _Loader, node: yaml.MappingNode) -> Iterator[dict[Any, Any]
 
 
 _Loader.add_constructor("tag:yaml.org,2002:map", _mapping)
+for _tag in ("int", "float"):
+    _Loader.add_constructor(f"tag:yaml.org,2002:{_tag}", _number)
+for _tag in ("bool", "timestamp"):
+    _Loader.add_constructor(f"tag:yaml.org,2002:{_tag}", lambda loader, node: node.value)
 
 
 def read_yaml(data: str | bytes) -> YamlMapping:
@@ -85,4 +110,4 @@ def _plain(value: Any, known: dict[int, YamlValue], line: int = 0) -> YamlValue:
         return ""
     if isinstance(value, str) and _STAND_IN in value:
         raise ValueError(f"line {line}: a value here has letters of an unknown code page: save the file as UTF-8")
-    return str(value).lower() if isinstance(value, bool) else str(value)
+    return str(value)

@@ -165,7 +165,7 @@ def test_a_file_that_is_wrong_says_where(text: str, words: str) -> None:
     assert "short" not in str(error.value).partition(":")[2]
 
 
-SAVED = "# für alle\naccounts:\n- accessKey: someone\n  secretKey: {}\n  admin: true\n  topicPerm: [t=SUB]\n"
+SAVED = "# für alle\naccounts:\n- accessKey: someone\n  secretKey: {}\n  admin: true\n  topicPerms: [t=SUB]\n"
 
 
 @pytest.mark.parametrize(
@@ -186,7 +186,7 @@ def test_a_file_is_read_as_editors_save_it(encoding: str, secret: str, said: str
     else:
         found = read_plain_acl(data)
         assert found.accounts[0].secrets[0].text == secret
-        assert found.notices == ["line 3: topicPerm of someone means nothing"]
+        assert found.notices == ["someone is an admin: its lists do not restrict it"]
 
 
 def test_all_files_that_rocketmq_reads_are_taken_over(tmp_path: Path) -> None:

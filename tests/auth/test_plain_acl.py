@@ -107,3 +107,30 @@ async def test_account_test_agrees_with_the_broker(autojump_clock: MockClock) ->
             for action, wanted in zip((PUB, SUB), allowed, strict=True):
                 fields = {"subject": f"User:{APP.user}", "action": action, "resource": f"Topic:{topic}"}
                 assert (await admin.ask(Code.AUTH_GET_ACL, fields)).ext["allowed"] == str(wanted).lower(), topic
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("accounts:\n- accessKey: someone\n  secretKey: 012345670\n", "line 3: .* needs quotes"),
+        ("accounts:\n- accessKey: someone\n  secretKey: 1_000_000_0\n", "line 3: .* needs quotes"),
+        ("accounts:\n- accessKey: someone\n  secretKey: 12345678.50\n", "line 3: .* needs quotes"),
+        (ENTRY.replace("accounts", "Accounts"), r"Accounts .* \(did you mean accounts\?\)"),
+        (f"{ENTRY}  accessKey: second\n  secretKey: s3cret-second\n", "line 4: accessKey .* dash"),
+        (f"{ENTRY}{ENTRY}", "line 4: accounts "),
+        (f"{ENTRY}  topicPerm: [pay=DENY]\n", r"topicPerm .* \(did you mean topicPerms\?\)"),
+        (f"{ENTRY}topicPerms: [pay=DENY]\n", "topicPerms is no key"),
+        (f"{ENTRY}  admin: maybe\n", "admin: true or false"),
+        (ENTRY + ENTRY.removeprefix("accounts:\n"), "line 4: account reporting .* twice"),
+    ],
+)
+def test_a_file_that_could_be_misread_is_refused_with_the_cause(text: str, cause: str) -> None:
+    with pytest.raises(ValueError, match=cause):
+        read_plain_acl(text)
+
+
+def test_a_file_is_read_as_it_is_meant() -> None:
+    text = "accounts:\n- {accessKey: no, secretKey: '012345670', admin: No, topicPerms: [a = PUB | SUB]}\n"
+    [account] = read_plain_acl(text).accounts
+    assert (account.name, account.secrets[0].text, account.admin) == ("no", "012345670", False)
+    assert all(account.may("Topic", "a", (action,)) for action in (PUB, SUB))

@@ -339,7 +339,7 @@ def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: what a file h
     known = {"send": list, "read": list, "use": list, "look": bool, "admin": bool}
     if not isinstance(table, dict) or any(type(table[key]) is not known.get(key) for key in table):
         raise ValueError(f"[{name}] has something else than lists send, read, use and switches look, admin")
-    use = table.get("use") or ([name, f"{name}-*"] if table.get("read") else [])
+    use = table.get("use", [name, f"{name}-*"] if table.get("read") else [])
     rights = rights_of(table.get("send", ()), table.get("read", ()), use, bool(table.get("look")))
     return bool(table.get("admin")), rights
 
@@ -456,31 +456,21 @@ async def _test(namesrv: str, name: str, word: str, what: str, address: str) -> 
 @namesrv_option
 def import_file(file: Path, namesrv: str) -> None:
     """Take the accounts of a plain_acl.yml over. Those that exist get exactly its rights on topics and groups."""
-    from trimq.plain_yaml import read_yaml
+    from trimq.plain_acl import read_accounts
 
     try:
-        content = read_yaml(file.read_bytes())
+        found, notices = read_accounts(file.read_bytes())
     except ValueError as problem:
         fail(f"{file}: {problem}")
-    entries = content.get("accounts")
-    found = [each for each in entries if isinstance(each, dict)] if isinstance(entries, list) else []
     if not found:
         fail(f"{file} has no accounts")
-    found.sort(key=lambda each: each.get("admin") != "true")  # the first account must be an admin
+    found.sort(key=lambda each: each["admin"] != "true")  # the first account must be an admin
     run_async(partial(_import, namesrv, found))
+    for notice in notices:
+        click.echo(notice)
 
 
-_OMITTED: Final = {
-    "admin": "false",
-    "defaultTopicPerm": "DENY",
-    "defaultGroupPerm": "DENY",
-    "topicPerms": "",
-    "groupPerms": "",
-}
-"""The meaning of a key that is not in the file. A request without it would keep the account's old value."""
-
-
-async def _import(namesrv: str, accounts: Sequence[dict[str, Any]]) -> None:
+async def _import(namesrv: str, accounts: Sequence[dict[str, str]]) -> None:
     from trimq.wire.body.account import UserInfo
     from trimq.wire.body.base import decode_body
     from trimq.wire.codes import RequestCode
@@ -489,15 +479,12 @@ async def _import(namesrv: str, accounts: Sequence[dict[str, Any]]) -> None:
 
     async def work(session: Session, leader: str) -> None:
         for each in accounts:
-            ext = {key: ",".join(value) if isinstance(value, list) else value for key, value in each.items()}
-            ext.pop("whiteRemoteAddress", None)
-            given = {key: value for key, value in ext.items() if value}
-            await session.ask(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, _OMITTED | given)
+            await session.ask(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, each)
         users = decode_body((await session.ask(leader, RequestCode.AUTH_LIST_USER)).body, list[UserInfo])
-        others.update({user.username or "" for user in users} - {each.get("accessKey") for each in accounts})
+        others.update({user.username or "" for user in users} - {each["accessKey"] for each in accounts})
 
     await _everywhere(namesrv, work)
-    click.echo(f"{len(accounts)} accounts taken over. White lists are left out: everybody signs, from everywhere")
+    click.echo(f"{len(accounts)} accounts taken over")
     if others:
         click.echo(f"not in the file, left as they are: {', '.join(sorted(others))}")
 
