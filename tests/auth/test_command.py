@@ -146,3 +146,28 @@ def test_grant_and_revoke_leave_other_denials_in_place(run: Run, imported: Calla
     run("test", "reporting", "read", "salaries")
     for topic in ("payments", "salaries"):
         run("test", "reporting", "send", topic, status=1)
+
+
+def test_the_first_import_completes(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "plain_acl.yml").write_text(PLAIN_ACL % "defaultTopicPerm: PUB")
+    run("import", str(tmp_path / "plain_acl.yml"))
+    monkeypatch.setenv("TRIMQ_USER", "chief")
+    monkeypatch.setenv("TRIMQ_SECRET", "s3cret-chief")
+    run("test", "reporting", "send", "orders")
+    # The import changes the secret with which it signs, and completes all the same.
+    (tmp_path / "plain_acl.yml").write_text(PLAIN_ACL.replace("s3cret-chief", "s3cret-newer") % "")
+    run("import", str(tmp_path / "plain_acl.yml"))
+    monkeypatch.setenv("TRIMQ_SECRET", "s3cret-newer")
+    run("test", "reporting", "send", "orders", status=1)
+
+
+def test_a_file_with_a_mistake_changes_nothing(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "plain_acl.yml").write_text(PLAIN_ACL % "topicPerms: [orders=PUBB]")
+    assert "line 2" in run("import", str(tmp_path / "plain_acl.yml"), status=1)
+    assert "chief" not in run("list")
+
+
+def test_an_empty_list_of_groups_grants_none(run: Run, tmp_path: Path) -> None:
+    (tmp_path / "accounts.toml").write_text('[ops]\nadmin = true\n[audit]\nread = ["orders"]\nuse = []\n')
+    run("apply", str(tmp_path / "accounts.toml"), "--yes")
+    run("test", "audit", "use", "audit", status=1)

@@ -5,6 +5,7 @@ Each replica group keeps its accounts in its own log; a change goes to the leade
 
 from __future__ import annotations
 
+import os
 import random
 import string
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -471,17 +472,29 @@ def import_file(file: Path, namesrv: str) -> None:
 
 
 async def _import(namesrv: str, accounts: Sequence[dict[str, str]]) -> None:
+    from trimq.cli.admin.session import open_session
     from trimq.wire.body.account import UserInfo
     from trimq.wire.body.base import decode_body
     from trimq.wire.codes import RequestCode
 
     others: set[str] = set()
+    own = os.environ.get("TRIMQ_USER")
 
     async def work(session: Session, leader: str) -> None:
-        for each in accounts:
-            await session.ask(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, each)
         users = decode_body((await session.ask(leader, RequestCode.AUTH_LIST_USER)).body, list[UserInfo])
         others.update({user.username or "" for user in users} - {each["accessKey"] for each in accounts})
+        if users:  # the account that signs comes last, since the file may change its secret or take its rights
+            for each in sorted(accounts, key=lambda each: each["accessKey"] == own):
+                await session.ask(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, each)
+            return
+        admin, *rest = accounts
+        await session.ask(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, admin)
+        if not session.logged_in:
+            session.log_in(admin["accessKey"], admin["secretKey"])
+        async with open_session(namesrv) as as_admin:  # this group knows no other account yet
+            as_admin.log_in(admin["accessKey"], admin["secretKey"])
+            for each in rest:
+                await as_admin.ask(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, each)
 
     await _everywhere(namesrv, work)
     click.echo(f"{len(accounts)} accounts taken over")
