@@ -69,6 +69,9 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
+APP_VERSION = 1
+"""Raised when the host adds a kind of application frame: a peer closes the link on a kind that it does not know."""
+
 
 @dataclass(frozen=True, slots=True)
 class Introduction:
@@ -88,6 +91,8 @@ class Introduction:
     """How often its store was started, this time included; 0: not told."""
     life: int = 0
     """Drawn at random when its process opened the store."""
+    app: int = APP_VERSION
+    """Version of the application frames that it understands; 0: not announced."""
 
     @property
     def formed(self) -> bool:
@@ -168,6 +173,7 @@ def hello_fields(cluster: str, group: str, me: Introduction, known: Mapping[str,
         "members": me.members,
         "starts": me.starts,
         "life": me.life,
+        "app": me.app,
         "known": known,
     }
 
@@ -176,14 +182,14 @@ def read_hello(fields: dict[str, Any]) -> tuple[str, str, Introduction]:
     """Cluster, group and what the peer says of itself. Raises CodecError."""
     texts = [fields.get(name) for name in ("cluster", "group", "id", "uuid", "client")]
     numbers = [fields.get(name) for name in ("lineage", "term", "feature", "members")]
-    numbers += [fields.get(name, 0) for name in ("starts", "life")]  # earlier versions do not tell
+    numbers += [fields.get(name, 0) for name in ("starts", "life", "app")]  # earlier versions do not tell
     if not all(isinstance(text, str) for text in texts):
         raise CodecError("a hello lacks cluster, group, id, uuid or client")
     if not all(type(number) is int and 0 <= number < 1 << 64 for number in numbers):
         raise CodecError("a hello lacks lineage, term, feature or members, or its starts are no number")
     cluster, group, node_id, uuid, client = (str(text) for text in texts)
-    lineage, term, feature, members, starts, life = (int(number or 0) for number in numbers)
-    return cluster, group, Introduction(node_id, uuid, client, lineage, term, feature, members, starts, life)
+    lineage, term, feature, members, starts, life, app = (int(number or 0) for number in numbers)
+    return cluster, group, Introduction(node_id, uuid, client, lineage, term, feature, members, starts, life, app)
 
 
 def check_identity(

@@ -390,7 +390,7 @@ class Term:
     def _opened(self, batch: OpenBatch) -> None:
         self.view.at_entry(batch.index)
         batch.opened_ms = self._clock.wall_ms()
-        self.unheard.at_entry(batch.position, max(batch.opened_ms, self.view.log_time))
+        self.unheard.at_entry(batch.position, batch.opened_ms)
         self._owner.wake()
 
     def _closing(self, batch: OpenBatch, room_bytes: int) -> None:

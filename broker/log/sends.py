@@ -75,7 +75,8 @@ from broker.metadata.state import UNIQ_KEY
 from broker.metadata.topics import MULTI_TAG, TopicInfo
 from broker.replication.base import Busy, NotLeader, Outcome
 from broker.replication.base import EntryFate as Fate
-from broker.replication.resends import Suspect
+from broker.replication.receipts import Query
+from broker.replication.resends import Resend, Suspect
 from trimq.errors import BadRequest
 from trimq.message import names, properties
 from trimq.message.batch import BatchElement, RunHead, iter_batch, pack_run
@@ -111,6 +112,8 @@ log = logging.getLogger(__name__)
 RECORD_BYTES: Final = 88 + 24 + 4
 """A record beside topic, body and properties, with IPv6 hosts."""
 _TOLD_GROUPS_MAX: Final = 4096
+_QUERY_ROUNDS_MAX: Final = 3
+"""While a send waits for receipts, another attempt may be stored, whose receipt is then needed too."""
 _V4_BYTES: Final = 8
 """A host with an IPv4 address, as records store it."""
 _STAMP_MAX: Final = 600
@@ -225,13 +228,19 @@ class Sends:
         answer: Answer | None,
         keys: Sequence[int | None],
         known: Mapping[int, bytes | None],
+        reports: Sequence[Mapping[Query, int]] = (),
     ) -> None:
         """Some of these ids were seen shortly before: store what is a message of its own, and answer for the rest.
 
-        `known`: records that were read from disk for it.
+        `known`: records that were read from disk for it. `reports`: the results of its queries to other replicas.
         """
-        waits = answer is not None and not answer.oneway  # a client that waits for no answer never repeats
+        now_ms, source = self._terms.clock.wall_ms(), self._terms.owner.receipts
+        resend = None
+        if answer is not None and not answer.oneway:  # a client that waits for no answer never repeats
+            receipts = {query: receipt for report in reports for query, receipt in report.items()}
+            resend = Resend((head.born_host, head.born_ms), answer.reply, now_ms, source.log, receipts)
         places: dict[int, Place] = {}
+        retried: list[int] = []
         followed: list[tuple[int, int]] = []
         unread: list[int] = []
         same_ids = 0
@@ -240,44 +249,69 @@ class Sends:
             newest = None if key_hash is None else term.view.find_id(key_hash)
             if key_hash is None or newest is None:
                 continue
-            now_ms = max(self._terms.clock.wall_ms(), term.view.log_time)
             suspects = term.unheard.suspects(key_hash, newest, self._state.applied_end, now_ms, relayed=relayed)
             if _came_by_grpc(head, elements[number]):
                 suspects = [Suspect(newest, math.inf)]
-            place = self._first_copy(term, suspects, head, elements[number], now_ms, known, unread) if waits else None
-            if place is not None:
-                places[number] = place
+            first = resend and self._first_copy(resend, suspects, head, elements[number], known, unread)
+            if first:
+                places[number], overtaken = first
+                if not overtaken:
+                    retried.append(places[number].position)
                 continue
             same_ids += 1
-            if suspects and suspects[-1].position == newest:
+            if suspects[-1].silent_ms:
                 followed.append((key_hash, newest))
+        send = Held(head, elements, answer)
         if unread:
-            self.lookups.add(Job(Held(head, elements, answer), term, (), 0, suspects=unread, records=dict(known)))
+            self.lookups.add(Job(send, term, (), 0, suspects=unread, records=dict(known)))
+            return
+        queries = dict.fromkeys(resend.queries) if resend is not None and same_ids else {}
+        resume = partial(self._got_receipts, term, send, keys, known, reports)
+        if queries and len(reports) < _QUERY_ROUNDS_MAX and source.fetch(queries, resume):
             return
         self._put_all(term, head, elements, answer, keys, places)
+        if answer is not None:
+            for position in retried:
+                term.unheard.repeated(position, answer, (head.born_host, head.born_ms))
         if same_ids:
             self._statistics.same_ids += same_ids
             self.on_same_id(0, same_ids)
         for key_hash, newest in followed:
             term.unheard.followed(key_hash, newest)
 
-    def _first_copy(
+    def _got_receipts(
         self,
         term: Term,
+        send: Held,
+        keys: Sequence[int | None],
+        known: Mapping[int, bytes | None],
+        earlier: Sequence[Mapping[Query, int]],
+        report: Mapping[Query, int],
+    ) -> None:
+        if self._terms.present is not term:
+            self._answer_late(send, None)
+            return
+        elements, reports = _listed(send.elements), (*earlier, report)
+        self._late(send, lambda: self._repeated(term, send.head, elements, send.answer, keys, known, reports))
+
+    def _first_copy(
+        self,
+        resend: Resend,
         suspects: Sequence[Suspect],
         head: PutMessage,
         element: BatchElement,
-        now_ms: int,
         known: Mapping[int, bytes | None],
         unread: list[int],
-    ) -> Place | None:
-        """Where this very message is stored already, if its client cannot know that.
+    ) -> tuple[Place, bool] | None:
+        """Where this very message is stored already, if its client cannot know that; and whether a retry overtook it.
 
         Clients send again in order, some of them to another queue: the same queue decides, then the order. None: it is
         a message of its own, or records have to be read first; these are added to `unread`.
         """
-        found: list[Place] = []
+        found: list[tuple[Place, bool]] = []
         for suspect in suspects:
+            if resend.follows_acknowledgement(suspect):
+                continue
             position = suspect.position
             raw = known[position] if position in known else self._terms.record_now(position)
             if raw is None:
@@ -292,9 +326,12 @@ class Sends:
                 flag=element.flag,
                 reconsume_times=head.reconsume_times,
             )
-            if record is not None and suspect.excuses(record, head.born_ms, now_ms):
-                found.append(Place(record.queue_id, record.queue_offset, record.position))
-        return next((place for place in found if place.queue_id == head.queue_id), found[0] if found else None)
+            if record is None:
+                continue
+            overtaken = resend.was_overtaken(suspect, record)
+            if overtaken or resend.is_retry_of(suspect, record):
+                found.append((Place(record.queue_id, record.queue_offset, record.position), overtaken))
+        return next((each for each in found if each[0].queue_id == head.queue_id), found[0] if found else None)
 
     def _put_all(
         self,
@@ -314,9 +351,6 @@ class Sends:
         if places:
             fresh = [number for number in range(len(elements)) if number not in places]
             self._note_duplicate(head, len(places))
-            if head.sequence is None and answer is not None:
-                for place in places.values():
-                    term.unheard.repeated(place.position, answer)
             if not fresh:
                 self._answer_stored(head, [places[number] for number in range(len(elements))], answer)
                 return

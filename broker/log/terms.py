@@ -22,6 +22,7 @@ from broker.log.offset_commits import OffsetCommits, OffsetCounters, Provisional
 from broker.log.requests import NO_HOST, Answer, SendAnswers, failure_frame
 from broker.metadata.ops import queue_of, tid_of
 from broker.replication.base import NO_LEADER, EntryFate, NotLeader, Outcome
+from broker.replication.receipts import Receipts
 from broker.replication.resends import TermTails, Unheard
 from trimq.remoting.server import Replies
 
@@ -149,7 +150,7 @@ class Terms:
             view,
             last,
             OffsetCommits(view, self.statistics.offsets),
-            Unheard(last.end, self._tails, view.earlier),
+            Unheard(last.end, self._tails, view.earlier, self.clock),
             self.owner,
             self.clock,
             lineage_tag=self.log.lineage,
@@ -286,6 +287,7 @@ class _NoOwner:
     shortage = ""
     leader = NO_LEADER
     silence_ms = None
+    receipts = Receipts()
 
     def wake(self) -> None:
         """Nobody takes entries yet."""

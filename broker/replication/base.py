@@ -28,6 +28,7 @@ from msgspec import Struct
 from trimq.remoting.server import Replies
 
 if TYPE_CHECKING:
+    from broker.replication.receipts import Receipts
     from broker.store.entry import Entry, EntryId
 
 __all__ = [
@@ -364,6 +365,11 @@ class Owner(Protocol):
     def silence_ms(self) -> int | None:
         """A new leader: how long ago the one before was last heard; None: it is known to have ended in order, or its
         process did."""
+        ...
+
+    @property
+    def receipts(self) -> Receipts:
+        """Whether the clients of other replicas got their responses."""
         ...
 
 

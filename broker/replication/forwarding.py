@@ -16,6 +16,7 @@ What arrives between two turns of the flushing task goes as one peer frame.
   election's time (`park_s`), within byte limits; then LOST. This is what keeps an election invisible to clients.
 - This replica was removed from its group: LOST at once, with the successor as a hint.
 - A link that breaks after a request was handed to it makes the outcome UNKNOWN, never "not stored".
+- For sends without sequence numbers the forwarder records whether the client got the response (`receipts.py`).
 
 **To a client** of another member.
 A question is a frame with a client id; each member that can be reached serves it (`serve`) or says that it has no such
@@ -35,6 +36,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import trio
 
 from broker.replication.base import EntryFate, LeaderHint, Outcome, Replicator
+from broker.replication.receipts import QUERY, REPORT, ForwardedSend, Receipts, SendId
 from raft.codec import CodecError
 from raft.env import Signal
 from trimq.remoting.server import Replies, ReplyTo
@@ -105,6 +107,10 @@ class ForwardHost(Protocol):
         """Is there a working link to the member?"""
         ...
 
+    def peers_from(self, app_version: int) -> Sequence[str]:
+        """The reachable members that understand the application frames of this version."""
+        ...
+
     def send_app(self, node_id: str, fields: Sequence[Any], body: Sequence[bytes | memoryview]) -> bool:
         """Queue a frame on the link; False when there is none or it is full."""
         ...
@@ -118,6 +124,7 @@ class _Parked:
     deadline: float
     forwarded: bool
     """It came over a peer link: it is served here or refused, never sent on."""
+    send: ForwardedSend | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -126,6 +133,7 @@ class _Sent:
     reply: ReplyTo
     node_id: str
     deadline: float
+    send: ForwardedSend | None
 
 
 class ForwardReply:
@@ -146,6 +154,11 @@ class ForwardReply:
         return self._forwarder._epochs.get(self._node_id, 0) != self._epoch
 
     lost = closed
+
+    @property
+    def forwarded_by(self) -> str:
+        """The replica that holds the client's connection."""
+        return self._node_id
 
     def send(self, frame: bytes) -> None:
         if self._request:
@@ -186,6 +199,9 @@ class Forwarder:
         """Set by the broker."""
         self.channels: dict[int, Callable[[str, Sequence[Any], memoryview], None]] = {}
         """Handlers of other frame kinds on this channel: they get (member, fields, body), and may raise CodecError."""
+        self.receipts = Receipts(self)
+        self.channels[QUERY] = self.receipts.on_query
+        self.channels[REPORT] = self.receipts.on_report
         self.parked_bytes = 0
         self.in_flight_bytes = 0
         self._host = host
@@ -200,12 +216,14 @@ class Forwarder:
 
     # requests of our own clients
 
-    def submit(self, frame: bytes, reply: ReplyTo, *, oneway: bool = False) -> bool:
+    def submit(self, frame: bytes, reply: ReplyTo, *, oneway: bool = False, send: SendId | None = None) -> bool:
         """Take a leader-only request (the whole frame). False: too much is under way, answer SYSTEM_BUSY.
 
-        The answer, whatever it is, goes to `reply`, and none for a oneway request.
+        The answer, whatever it is, goes to `reply`, and none for a oneway request. `send`: the id of its receipt.
         """
-        return self._take(_Parked(frame, reply, oneway, trio.current_time() + self._park_s, False))
+        now = trio.current_time()
+        tracked = None if send is None else ForwardedSend(send, reply, now)
+        return self._take(_Parked(frame, reply, oneway, now + self._park_s, False, tracked))
 
     def tell(self, frame: bytes) -> None:
         """Send the leader a oneway request of this replica's own, like one of a client."""
@@ -213,6 +231,7 @@ class Forwarder:
 
     def closed(self, reply: ReplyTo) -> None:
         """The client's connection ended: forget what it has parked. What was forwarded is not called back."""
+        self.receipts.log.closed(reply)
         if reply in self._parked_by:
             kept = [request for request in self._parked if request.reply is not reply]
             self.parked_bytes -= self._parked_by.pop(reply)
@@ -257,7 +276,9 @@ class Forwarder:
             number = self._next_id
             self._next_id += 1
             deadline = trio.current_time() + ANSWER_S
-            self._sent[number] = _Sent(request.frame, request.reply, node_id, deadline)
+            self._sent[number] = _Sent(request.frame, request.reply, node_id, deadline, request.send)
+            if request.send is not None:
+                self.receipts.log.forwarded(request.send)
             self.in_flight_bytes += size
         self._outbox(node_id).requests.append((number, request))
         self._wake.set()
@@ -301,6 +322,7 @@ class Forwarder:
                 break
             self._give_up(number, replies)
         replies.flush()
+        self.receipts.tick(now)
 
     def link_changed(self, node_id: str, *, up: bool) -> None:
         """The link to a member came up (parked requests may go) or broke (what it carried is of unknown fate)."""
@@ -323,6 +345,7 @@ class Forwarder:
             self._parked.appendleft(request)
             self._parked_by[request.reply] = self._parked_by.get(request.reply, 0) + len(request.frame)
             self.parked_bytes += len(request.frame)
+        self.receipts.link_down(node_id)
 
     def stop(self) -> None:
         """The group is over: answer all requests."""
@@ -339,11 +362,15 @@ class Forwarder:
         sent = self._sent.pop(number, None)
         if sent is not None:
             self.in_flight_bytes -= len(sent.frame)
+            if sent.send is not None:
+                self.receipts.log.withdrawn(sent.send)
         return sent
 
     def _give_up(self, number: int, replies: Replies) -> None:
         sent = self._forget(number)
         if sent is not None:
+            if sent.send is not None:
+                self.receipts.log.responded(sent.send, None)
             answer = self.refusal(sent.frame, sent.reply, Outcome(EntryFate.UNKNOWN, self._hint))
             if answer is not None:
                 replies.add(sent.reply, answer)
@@ -378,6 +405,10 @@ class Forwarder:
     def reachable(self, node_id: str) -> bool:
         """Is there a working link to the member?"""
         return self._host.reachable(node_id)
+
+    def receipt_peers(self) -> Sequence[str]:
+        """The reachable members that report receipts."""
+        return self._host.peers_from(1)
 
     def send(self, node_id: str, fields: Sequence[Any], body: Sequence[bytes] = ()) -> bool:
         """Send a frame of one of `channels` to a member; False when there is no link or it is full."""
@@ -454,6 +485,8 @@ class Forwarder:
             sent = self._sent.get(head[0])
             if sent is not None and sent.node_id == node_id:
                 self._forget(head[0])
+                if sent.send is not None:
+                    self.receipts.log.responded(sent.send, frame)
                 replies.add(sent.reply, frame)
         replies.flush()
         if self._parked:

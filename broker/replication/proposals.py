@@ -45,6 +45,7 @@ from raft.group import RaftGroup
 
 if TYPE_CHECKING:
     from broker.replication.base import Fate
+    from broker.replication.receipts import Receipts
 
 __all__ = ["Proposals", "by_commit"]
 
@@ -63,7 +64,9 @@ class Proposals:
         rules: GroupRules,
         config: HaConfig,
         moved: Moved,
+        receipts: Receipts,
     ) -> None:
+        self.receipts = receipts
         self.group: RaftGroup | None = None
         self.draining = False
         self.commit = 0

@@ -118,6 +118,7 @@ class GroupTurns:
             self.rules,
             config.ha,
             self.moved,
+            forwarder.receipts,
         )
         self.respond = self.proposals.respond
         self.advanced = self.proposals.advanced

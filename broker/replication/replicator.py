@@ -494,6 +494,12 @@ class RaftReplicator:
     def reachable(self, node_id: str) -> bool:
         return self._group is not None and self._group.members.connected(node_id)
 
+    def peers_from(self, app_version: int) -> list[str]:
+        if self._group is None:
+            return []
+        introductions = self._group.members.introductions
+        return sorted(node for node, each in introductions.items() if each.app >= app_version and self.reachable(node))
+
     def send_app(self, node_id: str, fields: Sequence[Any], body: Sequence[bytes | memoryview]) -> bool:
         link = self._group.members.link(node_id) if self._group is not None else None
         return link is not None and link.send_data(self.config.group, fields, body, app=True)

@@ -8,7 +8,10 @@ many times on purpose: each of these sends is a message of its own. So the same 
 - on a living connection: it had waited for `PATIENCE_MS` or longer, and the answer had not gone out.
 
 A repeat takes the place of the first send: the stored message then answers for it, and excuses no other one. In doubt a
-message is stored twice. All of this is known to the leader alone (`Unheard`).
+message is stored twice. The leader tracks its own responses (`Unheard`); for a send that another replica forwarded, it
+also queries that replica (`broker.replication.receipts`). `Resend` combines the two.
+
+A retry can also overtake the attempt that it replaces. The late attempt is recognised by its older born time.
 
 A new leader did not see the answers of the one before. It knows from the log, and from what that leader said while it
 lived, which entries were committed in its time; the rest may never have been answered (`TermTails`), and each message
@@ -23,25 +26,36 @@ from __future__ import annotations
 import math
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from broker.log.requests import Answer, RunAnswer
+from broker.replication.receipts import ANY_PEER, BROKEN, LOSS_MS, MISSED, PATIENCE_MS, Query, ReceiptLog, SendId
+from trimq.env import Clock
 from trimq.message.record import Record
+from trimq.remoting.server import ReplyTo
 
-__all__ = ["LOSS_MS", "PATIENCE_MS", "Suspect", "TermTails", "Unheard"]
+__all__ = ["LOSS_MS", "PATIENCE_MS", "Resend", "Suspect", "TermTails", "Unheard"]
 
-PATIENCE_MS: Final = 500
-"""No client gives up a request on a living connection sooner (RocketMQ's wait for 3 s)."""
-LOSS_MS: Final = 5_000
-"""A client that lost its connection notices, and sends again, within so long after the answer went out."""
 _KEPT_MS: Final = 10_000
 """Answers are remembered for at least so long after their entry was opened: until it is settled, and `LOSS_MS` more."""
 _UNSETTLED_MS: Final = 60_000
 _TAILS_MAX: Final = 64
 _CUT_MAX: Final = 4_096
+_PORT_BYTES: Final = 4
+_ACKNOWLEDGED_MAX: Final = 8
+"""Earlier messages with one id that stay suspects only because their responses were forwarded."""
 _ON_ITS_WAY_MS: Final = 250
 """An answer may take so long to its client. A leader that falls silent may have been cut off before."""
+
+
+class Sender(NamedTuple):
+    """The latest request for a stored message."""
+
+    answer: Answer | RunAnswer
+    admitted_ms: int
+    retry: SendId | None = None
+    """None: it is the request that stored the message."""
 
 
 class Suspect(NamedTuple):
@@ -49,17 +63,86 @@ class Suspect(NamedTuple):
 
     position: int
     silent_ms: float
-    """Until this time the client heard nothing of it; infinite: it will hear nothing any more."""
+    """As far as the leader knows, the client had no response until this time. Infinite: it will get none. 0: it got one
+    in time, or nothing is known."""
+    sender: Sender | None = None
+    """None: the message is from an earlier term, too old, or was sent oneway."""
 
-    def excuses(self, record: Record, born_ms: int, now_ms: int) -> bool:
-        """Is it repeated by a send that its client made at `born_ms`? `record` is the stored one."""
-        if self.silent_ms == math.inf:
+
+def _forwarded_by(reply: ReplyTo) -> str | None:
+    node_id: str | None = getattr(reply, "forwarded_by", None)
+    return node_id
+
+
+class Resend:
+    """A send with a known message id, to be compared with the stored messages that have this id."""
+
+    def __init__(
+        self, send: SendId, reply: ReplyTo, now_ms: int, local: ReceiptLog, receipts: Mapping[Query, int]
+    ) -> None:
+        """`receipts`: the reports of other replicas so far."""
+        self.send = send
+        self.queries: list[Query] = []
+        """Receipts that were needed and not fetched yet. Until then each counts as "received in time"."""
+        self._reply = reply
+        self._now_ms = now_ms
+        self._local = local
+        self._receipts = receipts
+
+    def follows_acknowledgement(self, suspect: Suspect) -> bool:
+        """Was the suspect acknowledged in time on this very connection? Then its record need not be read."""
+        return not suspect.silent_ms and suspect.sender is not None and suspect.sender.answer.reply is self._reply
+
+    def was_overtaken(self, suspect: Suspect, record: Record) -> bool:
+        """Is this an abandoned attempt that arrives after its own retry?"""
+        (host, born_ms), (later_host, later_ms) = self.send, _latest(suspect, record)
+        same_machine = host[:-_PORT_BYTES] == later_host[:-_PORT_BYTES]
+        if born_ms > later_ms or host == later_host or not same_machine:
+            return False
+        if later_ms - born_ms >= PATIENCE_MS or self._reply.closed:
             return True
+        node_id = _forwarded_by(self._reply)
+        return node_id is not None and self._receipt(Query(node_id, self.send)) == MISSED
+
+    def is_retry_of(self, suspect: Suspect, record: Record) -> bool:
+        """Was this send made while its client had no acknowledgement for the suspect?"""
+        if suspect.silent_ms == math.inf:
+            return True
+        sender, latest = suspect.sender, _latest(suspect, record)
         # By the client's own clock, which does not count what a request had to wait on its way here.
-        between_ms = born_ms - record.born_ms
-        if self.silent_ms >= now_ms:
-            return max(between_ms, now_ms - record.store_ms) >= PATIENCE_MS
-        return PATIENCE_MS <= between_ms <= self.silent_ms - record.store_ms
+        between_ms = self.send[1] - latest[1]
+        if sender is not None and suspect.silent_ms:
+            waited_ms = suspect.silent_ms - sender.admitted_ms
+            if sender.answer.told_ms is None and max(between_ms, waited_ms) >= PATIENCE_MS:
+                return True
+            if _crossed(between_ms, waited_ms):
+                return True
+        node_id = ANY_PEER if sender is None else _forwarded_by(sender.answer.reply)
+        if node_id is None or (sender is not None and self.send[0] == latest[0] and between_ms < PATIENCE_MS):
+            return False
+        receipt = self._receipt(Query(node_id, latest))
+        if receipt == BROKEN:
+            told_ms = None if sender is None else sender.answer.told_ms
+            return abs(between_ms if told_ms is None else self._now_ms - told_ms) <= LOSS_MS
+        return receipt == MISSED or _crossed(between_ms, receipt)
+
+    def _receipt(self, query: Query) -> int:
+        if query.node_id == ANY_PEER and (own := self._local.receipt(query.send)):
+            return own
+        if query not in self._receipts:
+            self.queries.append(query)
+        return self._receipts.get(query, 0)
+
+
+def _crossed(between_ms: int, waited_ms: float) -> bool:
+    """Was a send made before the late response to the previous one went out? Both times are rounded."""
+    return PATIENCE_MS <= between_ms < waited_ms - 1
+
+
+def _latest(suspect: Suspect, record: Record) -> SendId:
+    """The latest request for the suspect."""
+    retry = None if suspect.sender is None else suspect.sender.retry
+    return retry or (record.born_host, record.born_ms)
 
 
 class TermTails:
@@ -125,8 +208,8 @@ class TermTails:
         return any(start <= position < end for start, end in self._tails)
 
 
-_Range = tuple[int, int, Answer | RunAnswer]
-"""Neighbouring records: first position, end, and the answer that says that they are stored."""
+_Range = tuple[int, int, Answer | RunAnswer, int]
+"""Neighbouring records: first position, end, the answer that says that they are stored, and the time of admission."""
 
 
 class _Entry(NamedTuple):
@@ -136,17 +219,21 @@ class _Entry(NamedTuple):
 
 
 class Unheard:
-    """What the clients of this term's messages, and of earlier terms' last ones, know. One per leadership."""
+    """What the clients of this term's messages, and of earlier terms' last ones, know. One per leadership.
 
-    def __init__(self, began: int, tails: TermTails, earlier: dict[int, list[int]]) -> None:
+    Times are this replica's wall clock, never the log's time: that may come from a predecessor's faster clock.
+    """
+
+    def __init__(self, began: int, tails: TermTails, earlier: dict[int, list[int]], clock: Clock) -> None:
+        self._clock = clock
         self._began = began
         """Position of the term's first entry."""
         self._tails = tails
         self._earlier = earlier
         """Id key → positions before the newest one, of messages whose clients had not heard when the next came."""
         self._entries: list[_Entry] = []
-        self._repeated: dict[int, Answer] = {}
-        """Position → the answer to the newest repeat of its message."""
+        self._repeated: dict[int, Sender] = {}
+        """Position → the newest repeat of its message."""
         self._cut: deque[range] = deque([tails.relaying], maxlen=_CUT_MAX)
         """Positions whose answers may have ended with the process that relayed them."""
         self._pruned_ms = 0
@@ -155,67 +242,62 @@ class Unheard:
         """The ranges that follow belong to an entry that begins here."""
         if self._entries and self._entries[-1].position == position:
             return  # opened before for a request that was refused
-        if now_ms - self._pruned_ms >= 1_000:
+        if abs(now_ms - self._pruned_ms) >= 1_000:
             self._pruned_ms = now_ms
             self._prune(now_ms)
         self._entries.append(_Entry(position, now_ms, []))
 
     def add(self, first: int, end: int, answer: Answer | RunAnswer) -> None:
         """Records of the entry that grows, and their pending answers."""
-        self._entries[-1].ranges.append((first, end, answer))
+        self._entries[-1].ranges.append((first, end, answer, self._clock.wall_ms()))
 
     def cut_off(self, through: Callable[[object], bool], now_ms: int) -> None:
         """A connection that relayed answers has ended; `through` says of an answer's `reply` whether it goes there."""
         self._cut.extend(
             range(first, end)
             for entry in self._entries
-            for first, end, answer in entry.ranges
+            for first, end, answer, _ in entry.ranges
             if (answer.told_ms is None or now_ms - answer.told_ms <= _ON_ITS_WAY_MS) and through(answer.reply)
         )
 
     def suspects(self, key: int, newest: int, applied_end: int, now_ms: int, *, relayed: bool) -> list[Suspect]:
-        """The messages with this id key that may be sent again, the oldest first."""
-        found = [
-            Suspect(position, silent_ms)
-            for position in (*self._earlier.pop(key, ()), newest)
-            if (silent_ms := self._silent_until(position, applied_end, now_ms, relayed))
+        """The messages with this id key that may be sent again, the oldest first. The last one is always `newest`."""
+        earlier = [self._suspect(position, applied_end, now_ms, relayed) for position in self._earlier.pop(key, ())]
+        forwarded = [
+            each for each in earlier if not each.silent_ms and each.sender and _forwarded_by(each.sender.answer.reply)
         ]
-        earlier = [each.position for each in found if each.position != newest]
-        if earlier:
-            self._earlier[key] = earlier
-        return found
+        found = [each for each in earlier if each.silent_ms] + forwarded[-_ACKNOWLEDGED_MAX:]
+        found.sort(key=lambda each: each.position)
+        if found:
+            self._earlier[key] = [each.position for each in found]
+        return [*found, self._suspect(newest, applied_end, now_ms, relayed)]
 
     def followed(self, key: int, newest: int) -> None:
         """Another message with the id is stored, though the client of the newest has not heard of that one."""
         self._earlier.setdefault(key, []).append(newest)
 
-    def repeated(self, position: int, answer: Answer) -> None:
+    def repeated(self, position: int, answer: Answer, retry: SendId) -> None:
         """A repeat came: from now on its client waits for this message's answer."""
-        self._repeated[position] = answer
+        self._repeated[position] = Sender(answer, self._clock.wall_ms(), retry)
 
-    def _silent_until(self, position: int, applied_end: int, now_ms: int, relayed: bool) -> float:
-        """See `Suspect.silent_ms`; 0: the client heard in time, or does not listen."""
-        answer: Answer | RunAnswer | None = self._repeated.get(position)
-        asked_ms = now_ms
-        if answer is None:
+    def _suspect(self, position: int, applied_end: int, now_ms: int, relayed: bool) -> Suspect:
+        sender = self._repeated.get(position)
+        if sender is None:
             if relayed and self._is_cut(position):
-                return math.inf
+                return Suspect(position, math.inf)
             if position < self._began:
-                return math.inf if position >= applied_end or position in self._tails else 0
-            entry = self._entry_at(position)
-            if entry is None:
-                return 0
-            asked_ms = entry.opened_ms
-            at = bisect_right(entry.ranges, position, key=_first_of)
-            if not at or position >= entry.ranges[at - 1][1]:
-                return 0
-            answer = entry.ranges[at - 1][2]
-        told_ms, reply = answer.told_ms, answer.reply
-        if told_ms is None:
-            return math.inf if reply.closed else now_ms
-        if told_ms < 0 or answer.failed or (reply.lost and now_ms - told_ms <= LOSS_MS):
-            return math.inf
-        return told_ms if told_ms - asked_ms >= PATIENCE_MS else 0
+                return Suspect(position, math.inf if position >= applied_end or position in self._tails else 0)
+            sender = self._first_sender(position)
+        return Suspect(position, 0 if sender is None else _silent_until(sender, now_ms), sender)
+
+    def _first_sender(self, position: int) -> Sender | None:
+        entry = self._entry_at(position)
+        if entry is None:
+            return None
+        at = bisect_right(entry.ranges, position, key=_first_of)
+        if not at or position >= entry.ranges[at - 1][1]:
+            return None
+        return Sender(*entry.ranges[at - 1][2:])
 
     def _is_cut(self, position: int) -> bool:
         return any(position in each for each in self._cut)
@@ -228,8 +310,8 @@ class Unheard:
         """Forget what no client asks for any more."""
         entries, count = self._entries, 0
         for entry in entries:
-            age_ms = now_ms - entry.opened_ms
-            unsettled = any(answer.told_ms is None or answer.told_ms < 0 for _, _, answer in entry.ranges)
+            age_ms = abs(now_ms - entry.opened_ms)  # the clock may have been set back
+            unsettled = any(answer.told_ms is None or answer.told_ms < 0 for _, _, answer, _ in entry.ranges)
             if age_ms < (_UNSETTLED_MS if unsettled else _KEPT_MS):
                 break
             count += 1
@@ -237,8 +319,23 @@ class Unheard:
             return
         del entries[:count]
         gone = range(self._began, entries[0].position) if entries else range(self._began, 1 << 62)
-        self._repeated = {at: each for at, each in self._repeated.items() if at not in gone or self._is_cut(at)}
+        self._repeated = {
+            at: each
+            for at, each in self._repeated.items()
+            if at not in gone or abs(now_ms - each.admitted_ms) < _UNSETTLED_MS or self._is_cut(at)
+        }
         self._earlier = {key: each for key, each in self._earlier.items() if each[-1] not in gone}
+
+
+def _silent_until(sender: Sender, now_ms: int) -> float:
+    """See `Suspect.silent_ms`."""
+    answer = sender.answer
+    told_ms, reply = answer.told_ms, answer.reply
+    if told_ms is None:
+        return math.inf if reply.closed else now_ms
+    if told_ms < 0 or answer.failed or (reply.lost and abs(now_ms - told_ms) <= LOSS_MS):
+        return math.inf
+    return told_ms if told_ms - sender.admitted_ms >= PATIENCE_MS else 0
 
 
 def _position_of(entry: _Entry) -> int:

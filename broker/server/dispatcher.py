@@ -32,8 +32,10 @@ from broker.auth.access import Access
 from broker.auth.rights import ADMIN, OPEN, Right
 from broker.features.offsets import Leaderless
 from broker.log.requests import OutcomeUnknown, leader_ext
+from broker.log.sends import born_host
 from broker.replication.base import Busy, EntryFate, NotLeader, Outcome, Replicator, Role, TooFewInSync
 from broker.replication.forwarding import Forwarder
+from broker.replication.receipts import send_id
 from broker.server.metrics import Counters
 from broker.server.request import IsLogical, Refused, Request, Typed
 from broker.server.worker_pool import Lane
@@ -425,7 +427,8 @@ class Dispatcher:
             self._send(request, self._refused(request, self.not_available(NotLeader(self._replicator.leader))))
             return
         whole = len(frame).to_bytes(4, "big") + frame
-        if not self._forwarder.submit(whole, reply, oneway=request.oneway):
+        send = send_id(request.command, born_host(reply.peer))
+        if not self._forwarder.submit(whole, reply, oneway=request.oneway, send=send):
             self.busy += 1
             busy = "[REJECTREQUEST]system busy, too much waits for the leader of this group: try again later"
             self._send(request, request.answer(ResponseCode.SYSTEM_BUSY, busy, leader_ext(self._replicator.leader)))

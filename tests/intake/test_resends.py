@@ -291,3 +291,16 @@ def test_a_leader_that_lived_on_after_its_last_answer_has_not_lost_it(replica: R
     replica.put(Client(), uniq=b"ID")
     replica.flush()
     assert len(stored(replica)) == 2
+
+
+def test_a_resend_right_after_a_late_response_is_a_new_message_however_the_clocks_round(replica: Replica) -> None:
+    client = Client()
+    replica.put(client, uniq=b"ID", born_ms=5_000)
+    replica.take()
+    wait(replica, 0.7)
+    replica.settle()
+    replica.apply()
+    replica.clock.now_ms += 1
+    replica.put(client, uniq=b"ID", born_ms=5_700)
+    replica.flush()
+    assert len(stored(replica)) == 2

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from typing import Any
 
 import pytest
 import trio
 
+from broker.replication.receipts import QUERY_TIMEOUT_S, Receipts
+from raft.peers import hello_fields
 from tests.sim.unnumbered import ClientConnection
 from trimq.sim import SimSettings, Simulation, run_simulation
-from trimq.sim.cluster import SimNode
+from trimq.sim.cluster import CLIENT_IP, SimNode
 
 TOPIC = "t"
 SETTINGS = SimSettings(latency_ms=1.0, jitter_ms=0.01, disk_ms=2.0, disk_jitter_ms=0.0)
@@ -77,5 +80,147 @@ def test_a_retry_is_stored_once_wherever_in_a_turn_the_leader_is_killed(writes: 
         for attempt in attempts:
             assert attempt.positions or (await again.send(TOPIC, *attempt.ids)).positions
         assert await group.stored() == Counter(attempt.ids[0] for attempt in attempts)
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("ids", [("M",), ("B0", "B1", "B2")], ids=["message", "batch"])
+@pytest.mark.parametrize("pause_s", [0.0, 0.1])
+@pytest.mark.parametrize("retry_at", ["leader", "follower", "other"])
+def test_a_retry_is_stored_once_after_the_client_left_a_follower(
+    retry_at: str, pause_s: float, ids: tuple[str, ...]
+) -> None:
+    async def scenario(group: Group) -> None:
+        first, again = await group.connect(group.follower), await group.connect(getattr(group, retry_at))
+        await first.start(TOPIC, *ids)
+        await first.close()
+        await trio.sleep(pause_s)
+        assert (await again.send(TOPIC, *ids)).positions
+        assert await group.stored() == dict.fromkeys(ids, 1)
+        assert (await again.send(TOPIC, *ids)).positions
+        assert await group.stored() == dict.fromkeys(ids, 2), "a resend after the acknowledgement is a new message"
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("resend_at", ["leader", "follower", "other"])
+def test_a_resend_after_a_follower_relayed_the_acknowledgement_is_a_new_message(resend_at: str) -> None:
+    async def scenario(group: Group) -> None:
+        first = await group.connect(group.follower)
+        for pause_s in (0.0, 0.6, 0.0):
+            assert (await first.send(TOPIC, "M")).positions
+            await trio.sleep(pause_s)
+        await first.close()
+        assert (await (await group.connect(getattr(group, resend_at))).send(TOPIC, "M")).positions
+        assert await group.stored() == {"M": 4}
+
+    run(scenario)
+
+
+def test_a_retry_is_stored_once_when_the_connection_to_a_follower_broke_under_the_response() -> None:
+    async def scenario(group: Group) -> None:
+        first = await group.connect(group.follower)
+        group.sim.net.slow[group.follower.ip, CLIENT_IP] = 0.2
+        attempt = await first.start(TOPIC, "M")
+        await trio.sleep(0.1)
+        group.sim.net.reset(group.follower.ip, CLIENT_IP)
+        await attempt.done.wait()
+        assert not attempt.positions
+        assert (await (await group.connect(group.leader)).send(TOPIC, "M")).positions
+        assert await group.stored() == {"M": 1}
+
+    run(scenario)
+
+
+def test_a_retry_is_stored_once_when_the_response_was_slow_between_leader_and_follower() -> None:
+    async def scenario(group: Group) -> None:
+        connection = await group.connect(group.follower)
+        group.sim.net.slow[group.leader.ip, group.follower.ip] = 0.7
+        first = await connection.start(TOPIC, "M")
+        await trio.sleep(0.6)  # the client's timeout
+        assert not first.done.is_set()
+        assert (await connection.send(TOPIC, "M")).positions
+        group.sim.net.heal()
+        assert await group.stored() == {"M": 1}
+
+    run(scenario)
+
+
+def test_an_attempt_that_a_paused_follower_forwards_after_the_retry_is_not_stored() -> None:
+    async def scenario(group: Group) -> None:
+        first, again = await group.connect(group.follower), await group.connect(group.leader)
+        group.follower.pause()
+        await first.start(TOPIC, "M")
+        await trio.sleep(0.6)
+        assert (await again.send(TOPIC, "M")).positions
+        await first.close()
+        group.follower.resume()
+        assert await group.stored() == {"M": 1}
+        assert (await again.send(TOPIC, "M")).positions
+        assert await group.stored() == {"M": 2}
+
+    run(scenario)
+
+
+def test_a_retry_is_stored_once_when_the_response_died_with_the_leader_on_its_way_to_a_follower() -> None:
+    async def scenario(group: Group) -> None:
+        through, direct = await group.connect(group.follower), await group.connect(group.leader)
+        assert (await through.send(TOPIC, "ACKNOWLEDGED")).positions
+        group.sim.net.cut(group.leader.ip, group.follower.ip)
+        attempt = await through.start(TOPIC, "M")
+        for filler in ("X", "Y"):  # the other follower learns that M is committed
+            await trio.sleep(0.05)
+            assert (await direct.send(TOPIC, filler)).positions
+        group.sim.net.reset(group.leader.ip, group.follower.ip)
+        await group.leader.kill()
+        await attempt.done.wait()
+        assert not attempt.positions
+        again = await group.connect(await group.successor())
+        for message in ("M", "ACKNOWLEDGED"):
+            assert (await again.send(TOPIC, message)).positions
+        assert await group.stored() == {"ACKNOWLEDGED": 2, "M": 1, "X": 1, "Y": 1}
+
+    run(scenario)
+
+
+def test_a_follower_that_does_not_respond_delays_a_resend_and_does_not_swallow_it() -> None:
+    async def scenario(group: Group) -> None:
+        assert (await (await group.connect(group.follower)).send(TOPIC, "M")).positions
+        group.follower.pause()
+        with trio.fail_after(QUERY_TIMEOUT_S + 0.2):
+            assert (await (await group.connect(group.leader)).send(TOPIC, "M")).positions
+        group.follower.resume()
+        assert await group.stored() == {"M": 2}
+
+    run(scenario)
+
+
+def test_a_follower_of_an_earlier_version_is_not_queried(monkeypatch: pytest.MonkeyPatch) -> None:
+    def hello_without_version(*given: Any) -> dict[str, Any]:
+        return {name: value for name, value in hello_fields(*given).items() if name != "app"}
+
+    monkeypatch.setattr("raft.group.hello_fields", hello_without_version)
+    monkeypatch.setattr(Receipts, "on_query", lambda *_: pytest.fail("it would close the link"))
+
+    async def scenario(group: Group) -> None:
+        for node in (group.follower, group.leader):
+            assert (await (await group.connect(node)).send(TOPIC, "M")).positions
+        assert await group.stored() == {"M": 2}
+
+    run(scenario)
+
+
+def test_a_lost_response_is_recognised_after_a_leader_with_a_fast_clock() -> None:
+    async def scenario(group: Group) -> None:
+        group.leader.clock.jump_ms += 60_000
+        assert (await (await group.connect(group.leader)).send(TOPIC, "EARLY")).positions
+        await group.leader.kill()
+        successor = await group.successor()
+        first, again = await group.connect(successor), await group.connect(successor)
+        await first.start(TOPIC, "M")
+        await first.close()
+        await trio.sleep(0.1)
+        assert (await again.send(TOPIC, "M")).positions
+        assert await group.stored() == {"EARLY": 1, "M": 1}
 
     run(scenario)

@@ -17,6 +17,7 @@ from broker.log.terms import IntakeConfig
 from broker.metadata.ops import key_of
 from broker.metadata.state import GroupState
 from broker.replication.base import EntryFate, LeaderHint, Outcome
+from broker.replication.receipts import Receipts
 from broker.store.dispatch import columns_of
 from broker.store.entry import START, Entry, EntryId, EntryKind, seal_entry
 from trimq.message.ids import host_bytes
@@ -170,6 +171,7 @@ class Owner:
         self.has_room = True
         self.shortage = ""
         self.wakes = 0
+        self.receipts = Receipts()
         self.silence_ms: int | None = None
         self.leader = LeaderHint("n1", "10.0.0.2:10911", 2)
 
