@@ -172,6 +172,8 @@ class RaftCore:
         # Time.
         self._now_ms = now_ms
         self._clock_ms = 0
+        self._silent_since_ms: int | None = None
+        """The last contact with a leader that fell silent before its process was found gone."""
         self._contact_ms: int | None = None
         """When the leader was last heard, for stickiness; None: not, or its link is known to be down."""
         self._deadline_ms = 0
@@ -292,9 +294,10 @@ class RaftCore:
     def silence_ms(self) -> int | None:
         """For how long the last leader has been silent; None: it went by a transfer, its process ended, or there was
         none."""
-        if self._contact_ms is None or self.campaign is Campaign.TRANSFER:
+        since_ms = self._silent_since_ms if self._contact_ms is None else self._contact_ms
+        if since_ms is None or self.campaign is Campaign.TRANSFER:
             return None
-        return self._clock_ms - self._contact_ms
+        return self._clock_ms - since_ms
 
     # -- what the driver reports --------------------------------------------------------------------------------------
 
@@ -384,8 +387,10 @@ class RaftCore:
             self._resume(peer)
             peer.paused = True  # until the link is up or a beat is answered
         if node == self.leader and self.role in (Role.FOLLOWER, Role.LEARNER):
-            self._contact_ms = None
             config = self.config
+            if self._contact_ms is not None and self._clock_ms - self._contact_ms > 2 * config.beat_ms:
+                self._silent_since_ms = self._contact_ms
+            self._contact_ms = None
             soon = self._rng.randint(config.link_down_min_ms, config.link_down_max_ms)
             self._deadline_ms = min(self._deadline_ms, self._clock_ms + soon + self._apply_delay_ms)
 
@@ -561,7 +566,7 @@ class RaftCore:
         if self.transfer_to:
             reason = "another term began" if deposed else "this leader stepped down before the target was elected"
             self._end_transfer(done=deposed, reason=reason)
-        self._contact_ms = None
+        self._contact_ms = self._silent_since_ms = None
 
     def _append(self, entries: Sequence[EntryLike], truncate_to: EntryId | None = None) -> None:
         """Put entries after the log's end (already cut to `truncate_to`) and queue their write."""
@@ -797,7 +802,7 @@ class RaftCore:
             raise InvariantBroken("S1", f"{self.leader} and {leader} both lead term {term}")
         if term > self.term or self.leader != leader or self.role not in (Role.FOLLOWER, Role.LEARNER):
             self._become_follower(term, leader)
-        self._contact_ms = self._clock_ms
+        self._contact_ms, self._silent_since_ms = self._clock_ms, None
         self._reset_election_timer()
 
     def _on_append(self, request: AppendRequest) -> None:

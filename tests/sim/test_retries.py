@@ -224,3 +224,19 @@ def test_a_lost_response_is_recognised_after_a_leader_with_a_fast_clock() -> Non
         assert await group.stored() == {"EARLY": 1, "M": 1}
 
     run(scenario)
+
+
+def test_a_response_lost_in_a_power_cut_is_recognised_when_the_machine_returns_before_the_election() -> None:
+    async def scenario(group: Group) -> None:
+        connection = await group.connect(group.leader)
+        group.sim.net.cut(group.leader.ip, CLIENT_IP)
+        for message in ("M", "X"):
+            await connection.start(TOPIC, message)
+            await trio.sleep(0.05)
+        await group.leader.kill(power=True)
+        await trio.sleep(2.5 * SETTINGS.beat_ms / 1000)
+        group.sim.net.boot(group.leader.ip)  # the machine refuses connections: its broker has not started yet
+        assert (await (await group.connect(await group.successor())).send(TOPIC, "M")).positions
+        assert await group.stored() == {"M": 1, "X": 1}
+
+    run(scenario)
