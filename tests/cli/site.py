@@ -65,9 +65,12 @@ class Site:
         assert result.exit_code == 0, f"{line}: {result.output}"
         return result.stdout
 
-    def connect(self, environment: Mapping[str, str | None] | None = None) -> AbstractAsyncContextManager[trimq.Client]:
+    def connect(
+        self, environment: Mapping[str, str | None] | None = None, default_timeout: float = 10.0
+    ) -> AbstractAsyncContextManager[trimq.Client]:
         given = environment or self.environment
-        return trimq.connect(NAMESRV, user=given["TRIMQ_USER"] or "", secret=given["TRIMQ_SECRET"] or "")
+        user, secret = given["TRIMQ_USER"] or "", given["TRIMQ_SECRET"] or ""
+        return trimq.connect(NAMESRV, user=user, secret=secret, default_timeout=default_timeout)
 
     async def add_accounts(self) -> None:
         """Create the admin `root`, as whom commands run from now on, and `idle`, who has no rights."""

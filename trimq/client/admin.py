@@ -24,8 +24,8 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
@@ -43,7 +43,7 @@ from trimq.client.routes import LEADER_ID, PERM_READ, PERM_WRITE, Route
 from trimq.client.timing import side_by_side
 from trimq.errors import BadRequest, Denied, NoRoute, RecordError, TrimqError
 from trimq.message.ids import host_text, parse_offset_message_id
-from trimq.message.names import LOGICAL_GROUP, check_group, check_topic, is_system_topic, retry_topic
+from trimq.message.names import LOGICAL_GROUP, check_group, check_topic, dlq_topic, is_system_topic, retry_topic
 from trimq.message.record import unpack_records
 from trimq.message.trace import TRACE_TOPIC, Step, read_steps
 from trimq.wire.body.base import Body, decode_body
@@ -627,6 +627,20 @@ class History:
         await side_by_side(lambda each: self._api.commit(group, *each), offsets.items(), most=QUESTIONS_AT_A_TIME)
 
 
+@asynccontextmanager
+async def _checked_dead_letters(instance: Instance, group: str) -> AsyncIterator[DeadLetters]:
+    """A topic without a route reads as empty, so first rule out an outage and a refused login."""
+    topic = dlq_topic(check_group(group))
+    groups = await _every_group(instance, topic)
+    if await instance.namesrv.route(topic) is None:
+        for name in groups:
+            answer = await instance.call(name, Command(code=RequestCode.GET_TOPIC_STATS_INFO, ext={"topic": topic}))
+            if answer.code not in (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST):
+                raise refusal(answer, name)
+    async with open_dead_letters(instance, group) as letters:
+        yield letters
+
+
 class Admin:
     """See the module docstring. `Client.admin`."""
 
@@ -717,7 +731,7 @@ class Admin:
 
     def dead_letters(self, group: str) -> AbstractAsyncContextManager[DeadLetters]:
         """What this consumer group gave up on: to look at, and to send again; for the length of the block."""
-        return open_dead_letters(self._instance, group)
+        return _checked_dead_letters(self._instance, group)
 
     async def timers(self, topic: str | None = None, *, limit: int = 1_000) -> Sequence[Timed]:
         """Messages that wait for their time, of one topic or of all, by due time; at most about `limit` per group."""
