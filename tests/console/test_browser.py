@@ -388,7 +388,7 @@ def test_at_apache_what_cannot_work_says_why(tmp_path):
             "topics": "billing",
             "groups": "archive",
             "waiting": "RocketMQ has no request for it",
-            "health": "The doctor cannot examine",
+            "health": "could not be checked",
             "accounts": "These brokers keep no accounts",
             "cluster": "only with trimq",
         }.items():

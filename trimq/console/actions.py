@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -27,6 +27,7 @@ import trio
 
 from trimq.cli.admin.consumer import progress_at, settings_at
 from trimq.cli.admin.session import in_parallel
+from trimq.cli.admin.topic import forget_topic
 from trimq.client.dead_letters import Buried, Redriven
 from trimq.client.model import Message, Position, Queue, Start
 from trimq.client.routes import PERM_READ, PERM_WRITE
@@ -34,13 +35,12 @@ from trimq.console.accounts import Accounts
 from trimq.console.desk import Desk
 from trimq.console.feeds import Arguments, News
 from trimq.console.pages import OWN_GROUPS, Pages, is_internal, needed, queue_of
-from trimq.errors import BadRequest, Denied
+from trimq.errors import BadRequest, Disconnected, NoRoute
 from trimq.message.names import check_group, check_topic, dlq_topic, is_derived, is_system_group, retry_topic
 from trimq.wire.body.base import encode_body
 from trimq.wire.body.running import ConsumerRunningInfo
 from trimq.wire.body.topic_config import SubscriptionGroupTable, TopicConfigTable
 from trimq.wire.codes import RequestCode
-from trimq.wire.command import Command
 from trimq.wire.headers.admin import CreateTopicHeader, TopicStatsHeader
 from trimq.wire.headers.group import TransferLeaderHeader
 
@@ -174,7 +174,16 @@ class Actions:
             " transfer cancel_timer redrive export_letters consume set_config definitions clone stack drill stop_drill"
         )
         owners = dict.fromkeys(names.split(), self) | dict.fromkeys(Accounts.ACTIONS, Accounts(self._desk))
-        return {name: getattr(owner, name) for name, owner in owners.items()}
+        return {name: partial(self._run, name, getattr(owner, name)) for name, owner in owners.items()}
+
+    async def _run(self, name: str, action: Action, arguments: Arguments) -> object:
+        if name in ("drill", "stop_drill"):  # they work without a cluster
+            return await action(arguments)
+        result, gaps = await self._desk.tracked(partial(action, arguments))
+        if gaps and name in ("preview_delete_topic", "preview_reset", "definitions"):
+            missing = "; ".join(f"{subject}: {reason}" for subject, reason in gaps.items())
+            raise NoRoute(f"the result would be incomplete: {missing}", advice="")
+        return result
 
     async def send(self, arguments: Arguments) -> object:
         """One message."""
@@ -228,11 +237,12 @@ class Actions:
         """Delete a topic with its messages."""
         name = needed(arguments, "name")
         ext = TopicStatsHeader(topic=name).to_ext()
+        await self._desk.require_all(topic=name)
         route = await self._desk.admin.route(name)
         for group in route.groups:
             await self._desk.ask(group.name, RequestCode.DELETE_TOPIC_IN_BROKER, ext)
-        for address in self._desk.namesrvs:  # Apache's brokers do not tell them
-            await self._desk.admin.invoke(address, Command(code=RequestCode.DELETE_TOPIC_IN_NAMESRV, ext=ext))
+        if still := await forget_topic(self._desk, name, {group.name for group in route.groups}):
+            raise NoRoute(f"the messages are deleted, but a name server still has the topic: {still[0]}", advice="")
         return {"name": name}
 
     # consumer groups
@@ -293,6 +303,7 @@ class Actions:
             return True
 
         if not any(await in_parallel(await self._desk.groups(), one)):
+            await self._desk.at_each(partial(progress_at, self._desk, name, ""))  # raises if it is only hidden
             raise BadRequest(f"consumer group {name} is not known")
         return {"enabled": on}
 
@@ -356,11 +367,16 @@ class Actions:
 
     async def _as_admin(self) -> None:
         """No broker sees a drill, so one is asked what it tells admins only. Raises `TrimqError` for all others."""
-        if self._desk.logged_in and not (await self._desk.everywhere(RequestCode.AUTH_LIST_USER)).answers:
-            raise Denied("no broker confirms that this account is an admin")
+        if self._desk.logged_in:
+            await self._desk.everywhere(RequestCode.AUTH_LIST_USER)
+            return
+        # Accounts may have been switched on since this page was opened without a login.
+        with suppress(NoRoute, Disconnected):
+            await self._desk.everywhere(RequestCode.GET_ALL_TOPIC_CONFIG)
 
     async def definitions(self, arguments: Arguments) -> object:
         """All topics and consumer groups as `create_topic` and `create_group` take them."""
+        await self._desk.check_rights()
         own = await self._desk.own_names()
         topics, groups = dict[str, dict[str, object]](), dict[str, dict[str, object]]()
         for answer in (await self._desk.everywhere(RequestCode.GET_ALL_TOPIC_CONFIG)).answers.values():

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -13,11 +15,12 @@ from trimq.client.client import Client
 from trimq.client.connection import refusal
 from trimq.client.model import Queue, Received
 from trimq.client.pull_consumer import PullConsumer
-from trimq.errors import BadRequest, BrokerError, TrimqError
+from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.message.names import is_derived
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 
-__all__ = ["Desk", "Told"]
+__all__ = ["Desk", "Told", "note_gap", "optional"]
 
 T = TypeVar("T")
 
@@ -27,6 +30,39 @@ class Told(NamedTuple, Generic[T]):
 
     answers: dict[str, T]
     silent: dict[str, str]
+
+
+@dataclass(slots=True)
+class _Gaps:
+    """The parts that are missing from one reading of a page."""
+
+    reasons: dict[str, str] = field(default_factory=dict)
+    """By replica group or subject."""
+    unreachable: dict[str, TrimqError] = field(default_factory=dict)
+    """Replica groups that are not asked again in this reading, since each attempt would wait for the timeout."""
+
+
+_gaps: ContextVar[_Gaps | None] = ContextVar("gaps", default=None)
+
+
+def _reason(error: TrimqError) -> str:
+    return error.remark if isinstance(error, BrokerError) and error.remark else str(error)
+
+
+def note_gap(subject: str, error: TrimqError) -> None:
+    """Record that the current reading lacks a part. A request that Apache's brokers do not have is no gap."""
+    unsupported = isinstance(error, BrokerError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
+    if (gaps := _gaps.get()) is not None and not unsupported:
+        gaps.reasons.setdefault(subject, _reason(error))
+
+
+@contextmanager
+def optional(subject: str) -> Iterator[None]:
+    """Let a page go on without this part if reading it fails."""
+    try:
+        yield
+    except TrimqError as error:
+        note_gap(subject, error)
 
 
 class Desk(Session):
@@ -50,14 +86,39 @@ class Desk(Session):
         """`addr` may be the name of a replica group: then its leader is asked, after an election if need be."""
         if ":" in addr:
             return await super().ask(addr, code, ext, body, ok=ok)
-        answer = await self.client.instance.call(addr, Command(code=code, ext=dict(ext or {}), body=body))
+        gaps = _gaps.get() or _Gaps()
+        if addr in gaps.unreachable:
+            raise gaps.unreachable[addr]
+        try:
+            answer = await self.client.instance.call(addr, Command(code=code, ext=dict(ext or {}), body=body))
+        except (Disconnected, NoRoute) as error:
+            gaps.unreachable[addr] = error
+            raise
         if answer.code not in ok:
             raise refusal(answer, addr)
         return answer
 
+    async def tracked(self, work: Callable[[], Awaitable[T]]) -> tuple[T, dict[str, str]]:
+        """Run `work`. Returns its result and why parts of it are missing, by replica group or subject."""
+        down = {group.name: group_is_down(group.name) for group in (await self.admin.cluster()).missing}
+        gaps = _Gaps({name: str(error) for name, error in down.items()}, dict(down))
+        token = _gaps.set(gaps)
+        try:
+            return await work(), gaps.reasons
+        finally:
+            _gaps.reset(token)
+
+    async def check_rights(self) -> None:
+        """Record a gap unless the account may see everything: brokers silently omit the rest from their lists."""
+        if self.logged_in:
+            await self.known(lambda group: self.ask(group, RequestCode.GROUP_STATUS))
+
     async def groups(self) -> list[str]:
-        """Names of all replica groups."""
-        return [group.name for group in (await self.admin.cluster()).groups]
+        """Names of all replica groups; those that are down come last. Raises `NoRoute` if there is none."""
+        cluster = await self.admin.cluster()
+        if not cluster.groups:
+            raise NoRoute("no broker is registered", advice="start brokers, or check the name server's address")
+        return [group.name for group in (*cluster.groups, *cluster.missing)]
 
     async def at_each(self, question: Callable[[str], Awaitable[T]], groups: Iterable[str] = ()) -> Told[T]:
         """A question to all replica groups, or to these. Raises what the first said if none answered."""
@@ -69,7 +130,8 @@ class Desk(Session):
                 told.answers[name] = await question(name)
             except TrimqError as error:
                 failures.append(error)
-                told.silent[name] = error.remark if isinstance(error, BrokerError) and error.remark else str(error)
+                told.silent[name] = _reason(error)
+                note_gap(name, error)
 
         await in_parallel(list(groups) or await self.groups(), one)
         if failures and not told.answers:
@@ -83,7 +145,7 @@ class Desk(Session):
         return await self.at_each(lambda name: self.ask(name, code, ext), groups)
 
     async def known(self, question: Callable[[str], Awaitable[T | None]], groups: Iterable[str] = ()) -> list[T]:
-        """The answers of the replica groups that have one."""
+        """The answers of the replica groups that have one; failures are gaps of the current reading."""
         with suppress(TrimqError):
             return [each for each in (await self.at_each(question, groups)).answers.values() if each is not None]
         return []

@@ -22,7 +22,7 @@ from trimq.cli.admin.consumer import counted, progress_at
 from trimq.cli.admin.session import in_parallel
 from trimq.cli.admin.topic import queue_offsets, readers_of
 from trimq.client.model import Queue, Received
-from trimq.console.desk import Desk
+from trimq.console.desk import Desk, note_gap, optional
 from trimq.console.feeds import Arguments
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.message.names import DLQ_PREFIX, dlq_topic, is_derived, is_system_group, is_system_topic
@@ -119,6 +119,7 @@ class Pages:
             if (config := TopicConfigTable.from_json(answer.body).topicConfigTable.get(name)) is not None
         }
         if not configs:
+            await self._desk.at_each(partial(queue_offsets, self._desk, name), names)  # raises if it is only hidden
             raise NoRoute(f"there is no topic {name}", advice="it may have been deleted")
         rate, day = await self._counted("TOPIC_PUT_NUMS", name, configs)
         rows = await in_parallel(sorted(await self._who_reads(name, configs)), lambda group: self._reader(group, name))
@@ -259,6 +260,9 @@ class Pages:
             if (config := SubscriptionGroupTable.from_json(answer.body).subscriptionGroupTable.get(name)) is not None
         }
         if not settings:
+            if tables.silent:
+                raise NoRoute(f"whether {name} exists is unknown: {min(tables.silent.values())}", advice="")
+            await self._desk.at_each(partial(progress_at, self._desk, name, ""))  # raises if it is only hidden
             raise NoRoute(f"there is no consumer group {name}", advice="it comes into being with its first member")
         parts = await self._progress(name, "")
         people, warnings = await self._desk.people(name, tables.answers)
@@ -298,11 +302,7 @@ class Pages:
 
     async def _dead(self, group: str) -> int:
         topic = dlq_topic(group)
-        try:
-            route = await self._desk.admin.route(topic)
-        except NoRoute:
-            return 0
-        return sum(each["end"] - each["first"] for each in await self._offsets(topic, [g.name for g in route.groups]))
+        return sum(each["end"] - each["first"] for each in await self._offsets(topic, ()))
 
     # messages
 
@@ -400,13 +400,13 @@ class Pages:
         text, binary = _text(body)
         tracks = []
         if not is_derived(message.queue.topic):
-            with suppress(TrimqError):
+            with optional("consumers"):
                 tracks = [
                     {"group": each.group, "kind": each.kind.value, "detail": each.detail}
                     for each in await self._desk.admin.track(message)
                 ]
         steps = []
-        with suppress(TrimqError):
+        with optional("trace"), suppress(NoRoute):  # without traces there is no topic for them
             steps = [
                 {
                     "what": each.what,
@@ -451,7 +451,7 @@ class Pages:
         """By its unique id, in whichever topic it is."""
 
         async def one(topic: str) -> Received | None:
-            with suppress(TrimqError):
+            with optional("some topics"):
                 return await self._desk.admin.message(id, topic)
             return None
 
@@ -483,6 +483,7 @@ class Pages:
                 )
         except TrimqError as error:
             unable = str(error)
+            note_gap("delayed messages", error)
         return {
             "rows": rows[:TIMERS_MAX],
             "more": len(rows) >= TIMERS_MAX,
@@ -513,6 +514,7 @@ class Pages:
                 found = {"rows": [], "looked": 0}
             return {"group": group, "letters": found, "total": await self._dead(group)}
         tables = await self._desk.everywhere(RequestCode.GET_ALL_TOPIC_CONFIG)
+        await self._desk.check_rights()
         yesterday = datetime.fromtimestamp(SystemClock().wall_ms() / 1000 - 86_400, UTC)
         topics: dict[str, list[str]] = {}
         for broker, answer in tables.answers.items():
@@ -562,6 +564,8 @@ class Pages:
             for address in group.addresses.values()
         ]
         await in_parallel(places, one)
+        if not told:
+            raise NoRoute(min(silent.values(), default="no broker is registered"), advice="")
         keys = sorted({key for config in told.values() for key in config})
         names = sorted(told)
         return {
@@ -581,9 +585,10 @@ class Pages:
             for each in groups.answers.values()
             for name in SubscriptionGroupTable.from_json(each.body).subscriptionGroupTable
         }
+        await self._desk.check_rights()
         message = None
         if _ID.fullmatch(word):
-            with suppress(TrimqError):
+            with optional("messages"), suppress(BadRequest):  # no such message
                 message = _row(await self._found({"id": word}))
         return {
             "topics": sorted(_wanted((it for it in names if not is_derived(it)), arguments), key=is_internal)[

@@ -280,14 +280,14 @@ class Sampler:
         """Address to replica group: those that name servers know, and those that the others know."""
         try:
             with trio.fail_after(2 * ANSWER_S):
-                groups = (await self._desk.admin.cluster()).groups
-            self._groups = {group.name: group for group in groups} or self._groups
+                cluster = await self._desk.admin.cluster()
+            self._groups = {group.name: group for group in (*cluster.missing, *cluster.groups)} or self._groups
             self._trouble = ""
         except (TrimqError, trio.TooSlowError) as error:
             self._trouble = str(error) or "the name servers do not answer"
         known = {address: group.name for group in self._groups.values() for address in group.addresses.values()}
         for replica in self._replicas.values():
-            if replica.said is not None:
+            if replica.said is not None and replica.group in self._groups:
                 known |= {each.addr: replica.group for each in replica.said.replicas.values() if each.addr}
         return known
 
@@ -412,7 +412,7 @@ def _replica(replica: Replica, end: int | None, now: float) -> dict[str, object]
     return {
         "address": replica.address,
         "alive": replica.alive,
-        "role": status.role if status is not None else "gone",
+        "role": status.role if status is not None else "unknown" if replica.alive else "gone",
         "ready": status.ready if status is not None else not replica.ours,
         "learner": status is not None and status.learner,
         "term": status.term if status is not None else None,

@@ -25,6 +25,7 @@ import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.metadata import version
 from importlib.resources import files
 from typing import Final
@@ -40,7 +41,7 @@ from trimq.client.client import connect
 from trimq.console.accounts import Accounts
 from trimq.console.actions import Action, Actions, Drills
 from trimq.console.desk import Desk
-from trimq.console.feeds import Feed, Feeds, News, outcome
+from trimq.console.feeds import Arguments, Feed, Feeds, News, outcome
 from trimq.console.pages import Pages
 from trimq.console.sampler import Sampler
 from trimq.errors import Denied, TrimqError
@@ -518,21 +519,31 @@ def _kinds(desk: Desk, sampler: Sampler, drills: Drills, acted: News) -> dict[st
     async def drill(_: Mapping[str, str]) -> object:
         return drills.last
 
+    def page(read: Callable[[Arguments], Awaitable[object]], every_s: float) -> Feed:
+        """A page's data gets the key `silent`: why parts of it are missing."""
+
+        async def with_gaps(arguments: Arguments) -> object:
+            data, gaps = await desk.tracked(partial(read, arguments))
+            assert isinstance(data, dict)
+            return {**data, "silent": gaps | data.get("silent", {})}
+
+        return Feed(with_gaps, every_s, acted)
+
     return {
         "cluster": Feed(cluster, 0.5, sampler.news),
         "pulse": Feed(cluster, 3.0, sampler.news),
-        "topics": Feed(pages.topics, 5.0, acted),
-        "topic": Feed(pages.topic, 3.0, acted),
-        "groups": Feed(pages.groups, 5.0, acted),
-        "group": Feed(pages.group, 3.0, acted),
-        "messages": Feed(pages.messages, 2.0, acted),
-        "message": Feed(pages.message, 5.0, acted),
-        "waiting": Feed(pages.waiting, 3.0, acted),
-        "dead": Feed(pages.dead, 5.0, acted),
-        "settings": Feed(pages.settings, 30.0, acted),
-        "search": Feed(pages.search, 10.0, acted),
+        "topics": page(pages.topics, 5.0),
+        "topic": page(pages.topic, 3.0),
+        "groups": page(pages.groups, 5.0),
+        "group": page(pages.group, 3.0),
+        "messages": page(pages.messages, 2.0),
+        "message": page(pages.message, 5.0),
+        "waiting": page(pages.waiting, 3.0),
+        "dead": page(pages.dead, 5.0),
+        "settings": page(pages.settings, 30.0),
+        "search": page(pages.search, 10.0),
         "health": Feed(health, 15.0),
-        "accounts": Feed(Accounts(desk).page, 30.0, acted),
+        "accounts": page(Accounts(desk).page, 30.0),
         "drill": Feed(drill, 60.0, drills.news),
     }
 

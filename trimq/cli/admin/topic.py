@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from functools import partial
 
 import click
 import msgspec
+import trio
 
 from trimq.cli.admin.session import (
     Changes,
@@ -37,6 +39,7 @@ from trimq.wire.headers.admin import CreateTopicHeader, PurgeTopicHeader, TopicS
 __all__ = [
     "allocate",
     "delete_topic",
+    "forget_topic",
     "known_route",
     "purge_topic",
     "queue_offsets",
@@ -49,6 +52,9 @@ __all__ = [
     "update_perm",
     "update_topic",
 ]
+
+UNREGISTER_S = 1.0
+"""Time for trimq's brokers to remove a deleted topic from a name server that refuses the request from here."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -375,11 +381,11 @@ async def _delete_topic(
             return {}
 
         await tell_each(topic, holding, delete, as_json, done="deleted")
-        if still := await _forget(session, topic, set(holding)):
+        if still := await forget_topic(session, topic, set(holding)):
             fail(f"the messages are deleted, but a name server still has the topic: {'; '.join(still)}")
 
 
-async def _forget(session: Session, topic: str, deleted: set[str]) -> list[str]:
+async def forget_topic(session: Session, topic: str, deleted: set[str]) -> list[str]:
     """Have name servers forget a topic that no broker has any more; what those say that do not.
 
     trimq's brokers tell them by themselves, Apache's never do.
@@ -391,6 +397,10 @@ async def _forget(session: Session, topic: str, deleted: set[str]) -> list[str]:
             if route is not None and {queues.brokerName for queues in route.queueDatas} <= deleted:
                 await session.ask(address, RequestCode.DELETE_TOPIC_IN_NAMESRV, {"topic": topic})
         except TrimqError as error:
+            await trio.sleep(UNREGISTER_S)
+            with suppress(TrimqError):
+                if await session.route(topic, at=address) is None:
+                    continue
             still.append(str(error))
     return still
 

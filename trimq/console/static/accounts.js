@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { act, line, logIn } from './live.js';
-import { address, ago, ask, button, check, copyable, facts, field, go, input, link, moment, note, nothing, say, section, silent, table, typed, unable } from './parts.js';
+import { address, ago, ask, button, check, copyable, facts, field, go, input, link, moment, note, nothing, placeholder, say, section, table, typed, unable } from './parts.js';
 import { t } from './words.js';
 
 // A rule of the brokers in the words of `trimq account`.
@@ -54,7 +54,6 @@ function list(data) {
   const first = !data.rows.length && !line.hello.login;
   return [
     h('div.bar', {}, h('h1', {}, t('Accounts')), button(t('New account'), () => add(first), { class: 'main' })),
-    silent(data.silent),
     data.rows.length
       ? table(t('Accounts'), [
           [t('account'), (each) => [link(address('accounts', each.name), each.name), each.enabled ? null : h('small.bad', {}, ' ', t('disabled'))], { class: 'name' }],
@@ -108,7 +107,7 @@ export default {
     if (data.unable)
       return [
         h('div.bar', {}, h('h1', {}, t('Accounts')), unable(t('New account'))),
-        nothing(data.denied ? t('Only admins see accounts. The first one is made on a broker’s own machine.') : t('These brokers keep no accounts: Apache’s do from 5.3 on, when authentication is switched on.'), h('details', {}, h('summary', {}, t('Their answer')), data.unable)),
+        placeholder(data.denied ? t('Only admins see accounts. The first one is made on a broker’s own machine.') : t('These brokers keep no accounts: Apache’s do from 5.3 on, when authentication is switched on.'), h('details', {}, h('summary', {}, t('Their answer')), data.unable)),
       ];
     const found = data.rows.find((each) => each.name === at.name);
     return found ? one(found) : [at.name ? note('warn', t('There is no account {name}.', { name: at.name })) : null, list(data)];

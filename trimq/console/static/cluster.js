@@ -2,19 +2,21 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ask, button, consumeLine, field, largest, link, measure, note, nothing, say, sendDialog, traffic, unable } from './parts.js';
+import { address, ask, button, consumeLine, field, largest, link, measure, note, placeholder, say, sendDialog, traffic, unable } from './parts.js';
 import { count, number, percent, rate, size, span, t } from './words.js';
 
 // The state of the cluster in one sentence, the worst first.
-export function verdict(data) {
+export function verdict(data, stale) {
+  if (stale) return [['warn', t('The cluster’s state is unknown'), t('What follows is the last state that was read.')]];
   const found = [];
   if (data.trouble) found.push(['bad', t('No name server answers'), data.trouble]);
   else if (!data.groups.length) found.push(['bad', t('No broker is registered'), t('Start brokers whose namesrvAddr names this name server.')]);
-  if (data.groups.some((each) => each.hidden)) return [['soft', t('The replicas do not tell their state'), data.groups.flatMap((each) => each.replicas).find((each) => each.alive && each.detail)?.detail]];
+  const hidden = data.groups.filter((each) => each.hidden);
+  if (hidden.length) found.push(['warn', t('The state of {groups} is unknown', { groups: hidden.map((each) => each.name).join(', ') }), hidden[0].replicas.find((each) => each.alive && each.detail)?.detail]);
   for (const group of data.groups.filter((each) => !each.ours))
     for (const each of group.replicas) if (!each.alive) found.push(['bad', t('{names} is gone', { names: `${group.name} (${each.address})` }), each.detail]);
   const lacking = new Map(); // who is gone, and what that means → groups that miss them
-  for (const group of data.groups.filter((each) => each.ours)) {
+  for (const group of data.groups.filter((each) => each.ours && !each.hidden)) {
     const voters = group.replicas.filter((each) => !each.learner);
     const gone = voters.filter((each) => !each.alive);
     const names = gone.map((each) => each.node || each.address).join(', ');
@@ -118,7 +120,9 @@ function handOver(group) {
 }
 
 // The three largest rows of another page.
-function glance(page, title, unit, rows, empty, show = number, level = '') {
+function glance(page, title, unit, data, row, empty, show = number, level = '') {
+  const rows = data.rows.map(row);
+  if (Object.keys(data.silent).length) return h('section.card.glance', { key: page }, h('header', {}, h('h2', {}, link(address(page), title))), h('p.warn', {}, t('Not everything could be read.')));
   const first = [...rows].sort((a, b) => b[1] - a[1]).slice(0, 3);
   return h('section.card.glance', { key: page },
     h('header', {}, h('h2', {}, link(address(page), title)), first.length ? h('small', {}, unit) : null),
@@ -127,16 +131,16 @@ function glance(page, title, unit, rows, empty, show = number, level = '') {
 
 const glances = ({ topics, groups, dead }) =>
   h('div.glances', {},
-    topics ? glance('topics', t('Topics'), t('in/s'), topics.rows.map((each) => [each.name, each.rate]), t('none'), rate) : null,
-    groups ? glance('groups', t('Groups'), t('messages behind'), groups.rows.map((each) => [each.name, each.behind]), t('none'), number, 'warn') : null,
-    dead ? glance('dead', t('Dead letters'), t('messages'), dead.rows.map((each) => [each.group, each.letters]), t('No group has given up on a message.'), number, 'bad') : null);
+    topics ? glance('topics', t('Topics'), t('in/s'), topics, (each) => [each.name, each.rate], t('none'), rate) : null,
+    groups ? glance('groups', t('Groups'), t('messages behind'), groups, (each) => [each.name, each.behind], t('none'), number, 'warn') : null,
+    dead ? glance('dead', t('Dead letters'), t('messages'), dead, (each) => [each.group, each.letters], t('No group has given up on a message.'), number, 'bad') : null);
 
 // In their place where nobody has consumed yet; they stay until the visitor goes to another page.
 let guiding = false;
 window.addEventListener('hashchange', () => (guiding = false));
 
 function firstSteps({ topics, groups }) {
-  guiding ||= groups?.total === 0;
+  guiding ||= groups?.total === 0 && !Object.keys(groups.silent).length;
   if (!guiding || !topics) return null;
   const topic = topics.rows.find((each) => each.messages)?.name;
   return h('ol.glances.steps', { 'aria-label': t('First steps') },
@@ -152,8 +156,8 @@ export default {
   beside: ['topics', 'groups', 'dead'],
   command: () => ['clusterList'],
   view(data, at, beside) {
-    const [[level, what, seen], ...more] = verdict(data);
-    if (data.groups.some((each) => each.hidden)) return [h('h1', {}, what), nothing(seen, button(t('Send a message'), () => sendDialog()))];
+    const [[level, what, seen], ...more] = verdict(data, beside.stale);
+    if (data.groups.some((each) => each.hidden)) return [h('h1', { class: level }, what), more.map((each) => note(each[0], h('b', {}, each[1]), ' ', each[2])), placeholder(seen, button(t('Send a message'), () => sendDialog()))];
     const replicas = data.groups.flatMap((each) => each.replicas);
     return [
       h('div.card.verdict', { 'data-level': level },
@@ -165,7 +169,7 @@ export default {
           h('p', {}, h('span.chip', {}, count(data.groups.length, 'replica group')), h('span.chip', {}, t('replicas up: {n} of {total}', { n: replicas.filter((each) => each.alive).length, total: replicas.length })))),
         traffic([...data.traffic, [0, data.in, data.out]])),
       data.groups.length ? (firstSteps(beside) ?? glances(beside)) : null,
-      data.groups.length ? h('div.groups', { key: 'replicas' }, data.groups.map(group)) : nothing(t('No replica group is known yet.'), h('p', {}, h('code', {}, 'trimq standalone'), ' ', t('starts one on this machine.'))),
+      data.groups.length ? h('div.groups', { key: 'replicas' }, data.groups.map(group)) : placeholder(t('No replica group is known yet.'), h('p', {}, h('code', {}, 'trimq standalone'), ' ', t('starts one on this machine.'))),
       data.groups.some((each) => each.ours && each.replicas.length > 1)
         ? h('ul.legend', { 'aria-label': t('Legend') }, Object.entries(KINDS).map(([kind, name]) => h('li', {}, h('span.lane', {}, h('i', { class: kind, style: { left: '0', width: '100%' } })), name())))
         : null,

@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ago, ask, button, dialogs, download, field, groupLink, link, nothing, run, say, silent, table } from './parts.js';
+import { address, ago, ask, atLeast, button, dialogs, download, field, groupLink, link, nothing, run, say, table } from './parts.js';
 import { rows } from './messages.js';
 import { count, number, t } from './words.js';
 
@@ -38,11 +38,10 @@ const save = (group) =>
 
 const list = (data) => [
   h('h1', {}, t('Dead letters')),
-  silent(data.silent),
   data.rows.length
     ? table(t('Dead letters'), [
         [t('group'), (each) => link(address('dead', each.group), each.group), { class: 'name' }],
-        [t('dead letters'), (each) => number(each.letters), { right: true }],
+        [t('dead letters'), (each) => atLeast(each.letters), { right: true }],
         [t('in 24 h'), (each) => number(each.day), { right: true, wide: 1 }],
         [t('last one'), (each) => ago(each.last), { right: true, class: 'line' }],
       ], data.rows, { key: (each) => each.group })

@@ -2,13 +2,14 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ago, ask, button, consumeLine, facts, field, filter, go, groupLink, input, link, local, measure, note, nothing, run, say, section, silent, table, topicLink, typed, unlocal } from './parts.js';
+import { address, ago, ask, atLeast, button, consumeLine, facts, field, filter, go, groupLink, input, link, local, measure, note, nothing, reading, run, say, section, table, topicLink, typed, unknown, unlocal } from './parts.js';
 import { count, finding, number, rate, span, t } from './words.js';
 
 // Members report their progress every few seconds: what lies in between is no backlog.
 const keepsUp = (each) => each.members && Date.now() - each.since < 10_000;
 
 function trend(each) {
+  if (reading.partial) return unknown();
   if (!each.behind) return h('span.soft', {}, '–');
   if (keepsUp(each)) return h('span.good', {}, t('keeps up'));
   if (each.trend === null) return h('span.soft', {}, '…');
@@ -18,6 +19,7 @@ function trend(each) {
 
 // How late a group is, in words.
 function sentence(each) {
+  if (reading.partial) return h('span.warn', {}, each.behind ? t('At least {messages} behind', { messages: count(each.behind, 'message') }) : t('Its lag is unknown'));
   if (!each.behind) return h('span.good', {}, t('Has read everything'));
   if (keepsUp(each)) return h('span.good', {}, t('Keeps up with what comes'));
   const behind = count(each.behind, 'message');
@@ -141,16 +143,15 @@ function list(data, at) {
   return [
     h('div.bar', {}, h('h1', {}, t('Consumer groups')), button(t('New group'), make)),
     filter(t('Part of a name'), at, { name: 'system', label: t('the system’s too') }),
-    silent(data.silent),
     data.rows.length
       ? table(t('Consumer groups'), [
           [t('group'), (each) => [groupLink(each.name), each.enabled ? null : h('small.warn', {}, ' ', t('paused')), each.warnings.length ? h('small.bad', { title: each.warnings.join('; ') }, ' ', t('gets only a part')) : null], { class: 'name' }],
-          [t('behind'), (each) => measure(each.behind, Math.max(100, data.rows[0].behind), number(each.behind), 'warn'), { right: true }],
+          [t('behind'), (each) => measure(each.behind, Math.max(100, data.rows[0].behind), atLeast(each.behind), 'warn'), { right: true }],
           [t('trend'), trend, { right: true, wide: 1, class: 'line' }],
           [t('late'), (each) => (each.behind && each.since ? span(Date.now() - each.since) : h('span.soft', {}, '–')), { right: true, class: 'line' }],
-          [t('members'), (each) => (each.members ? number(each.members) : h('span', { class: each.behind ? 'bad' : 'soft' }, t('none'))), { right: true }],
+          [t('members'), (each) => (each.members || reading.partial ? atLeast(each.members) : h('span', { class: each.behind ? 'bad' : 'soft' }, t('none'))), { right: true }],
           [t('reads'), (each) => each.topics.slice(0, 3).map((name, i) => [i ? ', ' : null, topicLink(name)]).concat(each.topics.length > 3 ? ` +${number(each.topics.length - 3)}` : null), { wide: 1 }],
-          [t('retries'), (each) => number(each.retries), { right: true, wide: 2 }],
+          [t('retries'), (each) => atLeast(each.retries), { right: true, wide: 2 }],
         ], data.rows, { key: (each) => each.name })
       : nothing(at.all.q ? t('No group has {word} in its name.', { word: at.all.q }) : t('Nobody has consumed yet. A group appears with its first member:'), at.all.q ? null : consumeLine('TOPIC')),
     data.total > data.rows.length ? h('p.soft', {}, t('The first {n} of {total}: a part of the name narrows it down.', { n: number(data.rows.length), total: number(data.total) })) : null,
@@ -175,16 +176,15 @@ function one(data) {
       topics.length ? button(t('Clone …'), () => clone(name, settings.retries)) : null,
       button(t('Change'), () => change(name, settings.retries)),
       button(t('Delete'), () => remove(name, members.length))),
-    queues.length > 0 && h('p.lead', {}, sentence({ ...data, members: members.length })),
+    (queues.length > 0 || reading.partial) && h('p.lead', {}, sentence({ ...data, members: members.length })),
     settings.enabled ? null : note('warn', t('It is paused: brokers give it nothing.')),
-    data.behind && !members.length ? note('bad', t('Nobody of this group is connected.')) : null,
+    data.behind && !members.length && !reading.partial ? note('bad', t('Nobody of this group is connected.')) : null,
     data.warnings.map((each) => note('bad', finding(each))),
-    silent(data.silent),
     facts(
-      [t('behind'), number(data.behind)],
+      [t('behind'), atLeast(data.behind)],
       [t('trend'), trend({ ...data, members: members.length })],
-      [t('members'), number(members.length)],
-      [t('dead letters'), data.dead ? link(address('dead', name), number(data.dead)) : '0'],
+      [t('members'), atLeast(members.length)],
+      [t('dead letters'), data.dead ? link(address('dead', name), atLeast(data.dead)) : atLeast(0)],
       [t('attempts'), number(settings.retries)]),
     section(t('Members'), null,
       members.length

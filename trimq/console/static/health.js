@@ -1,7 +1,7 @@
 // What is wrong, how one sees it, and what to do next: what `trimq doctor` says. And a drill, round by round.
 
 import { h } from './dom.js';
-import { button, facts, field, input, measure, note, nothing, run, section, table } from './parts.js';
+import { button, facts, field, input, measure, note, run, section, table } from './parts.js';
 import { count, finding, number, span, t } from './words.js';
 
 const FAULTS = {
@@ -48,11 +48,17 @@ function drill(last) {
     last ? report(last) : null);
 }
 
-const doctor = (findings) => [
-  h('h1', { class: findings.length ? 'warn' : 'good' }, findings.length ? t('{things} to look at', { things: count(findings.length, 'thing') }) : t('Nothing is wrong')),
+function heading(findings, stale) {
+  const faults = findings.filter((each) => each.state !== 'unknown').length;
+  if (stale || (findings.length && !faults)) return h('h1.warn', {}, t('Health is unknown'));
+  return faults ? h('h1.bad', {}, t('{things} to look at', { things: count(findings.length, 'thing') })) : h('h1.good', {}, t('Nothing is wrong'));
+}
+
+const doctor = (findings, stale) => [
+  heading(findings, stale),
   findings.length
-    ? h('ol.findings', {}, findings.map((each) => h('li.card', {}, h('h2', {}, finding(each.what)), h('p', {}, finding(each.seen)), h('p', {}, h('span.soft', {}, t('Next:'), ' '), h('code', {}, finding(each.next))))))
-    : h('p', {}, t('Name servers, replicas, leaders and consumer groups were looked at, and are again every 15 seconds.')),
+    ? h('ol.findings', {}, findings.map((each) => h('li.card', { 'data-state': each.state }, h('h2', {}, finding(each.what)), h('p', {}, finding(each.seen)), h('p', {}, h('span.soft', {}, t('Next:'), ' '), h('code', {}, finding(each.next))))))
+    : stale ? null : h('p', {}, t('Name servers, replicas, leaders and consumer groups were looked at, and are again every 15 seconds.')),
 ];
 
 export default {
@@ -62,7 +68,7 @@ export default {
   beside: ['drill'],
   command: () => ['!doctor'],
   view: ({ findings }, at, beside) => [
-    beside.blind && !findings.length ? [h('h1', {}, t('Health')), nothing(t('The doctor cannot examine these brokers: they are not trimq’s, or this account may not look at the cluster.'))] : doctor(findings),
+    doctor(findings, beside.stale),
     drill(beside.drill),
   ],
 };

@@ -2,7 +2,7 @@
 
 import { draw, h } from './dom.js';
 import { line, logIn, logOut, open, watch } from './live.js';
-import { close, dialog, dialogs, field, go, input, link, note, shell, toast } from './parts.js';
+import { close, dialog, dialogs, field, go, input, link, note, reading, shell, silent, toast } from './parts.js';
 import { language, other, otherName, rate, span, speak, t } from './words.js';
 import cluster, { verdict } from './cluster.js';
 import topics from './topics.js';
@@ -112,11 +112,8 @@ function top() {
 
 const navigation = () => h('nav', { 'aria-label': t('Pages') }, Object.entries(PAGES).map(([name, each]) => h('a', { href: `#/${name}`, 'aria-current': name === at.page ? 'page' : null }, h('svg', { viewBox: '0 0 16 16', 'aria-hidden': 'true' }, h('path', { d: ICONS[name] })), each.title({}))));
 
-function age() {
-  const [since, spanned] = [Date.now() - shown.heard, page().every ?? 5000];
-  if (!shown.heard || since < LATE * spanned + 2000) return null;
-  return note('warn', t('These figures are {span} old: nothing newer has come.', { span: span(since) }));
-}
+const overdue = () => shown.heard > 0 && Date.now() - shown.heard >= LATE * (page().every ?? 5000) + 2000;
+const age = () => (overdue() ? note('warn', t('These figures are {span} old: nothing newer has come.', { span: span(Date.now() - shown.heard) })) : null);
 
 function content() {
   if (line.state === 'refused')
@@ -125,11 +122,14 @@ function content() {
   if (line.state === 'lost' && !shown.data)
     return [h('h1', {}, t('The console does not answer')), h('p', {}, t('It has ended, or it does not serve pages of {origin}: then start it with --origin {origin}. This page tries again every second.', { origin: location.origin }))];
   const all = (fits) => pulse?.groups.length > 0 && pulse.groups.every(fits);
+  const stale = Boolean(shown.error) || line.state === 'lost' || overdue();
+  reading.partial = Object.keys(shown.data?.silent ?? {}).length > 0;
   return [
     shown.error && !shown.data ? [h('h1', {}, page().title(at)), page().form?.(at)] : null,
     shown.error ? note('bad', shown.error) : null,
     age(),
-    shown.data ? page().view(shown.data, at, { ...beside, foreign: all((each) => !each.ours), blind: all((each) => !each.ours || each.hidden) }) : shown.error ? null : h('p.soft.patience', {}, t('Reading …')),
+    shown.data?.unable ? null : silent(shown.data?.silent),
+    shown.data ? page().view(shown.data, at, { ...beside, foreign: all((each) => !each.ours), stale }) : shown.error ? null : h('p.soft.patience', {}, t('Reading …')),
   ];
 }
 
@@ -187,8 +187,8 @@ document.addEventListener('keydown', (event) => {
 });
 window.addEventListener('hashchange', turn);
 setInterval(paintSoon, 1000);
-watch('pulse', {}, (reading) => {
-  pulse = reading.data;
+watch('pulse', {}, ({ data }) => {
+  pulse = data;
   paintSoon();
 });
 document.documentElement.dataset.language = language;

@@ -33,10 +33,16 @@ export function table(label, columns, rows, { key, row = () => ({}) } = {}) {
       h('tbody', {}, rows.map((each) => h('tr', { key: key?.(each), ...row(each) }, columns.map((column) => h('td', dress(column), column[1](each))))))));
 }
 
-export const nothing = (text, ...more) => h('div.nothing', {}, h('p', {}, text), ...more);
+// Set before each paint. If a part of the page's data is missing, an empty list or a lag of 0 proves nothing.
+export const reading = { partial: false };
+export const unknown = () => h('span.warn', {}, t('unknown'));
+export const atLeast = (value) => (!reading.partial ? number(value) : value ? `≥ ${number(value)}` : unknown());
+
+export const placeholder = (text, ...more) => h('div.nothing', {}, h('p', {}, text), ...more);
+export const nothing = (...all) => (reading.partial ? placeholder(t('Unknown: nothing was found, but not everything could be read.')) : placeholder(...all));
 export const note = (level, ...kids) => h(`p.note.${level}`, {}, ...kids);
 
-// Replica groups that did not answer: their part of the figures is missing.
+// Replica groups or subjects that could not be read: their part of the figures is missing.
 export const silent = (all) => Object.entries(all ?? {}).map(([name, reason]) => note('warn', t('{name} is missing here: {reason}', { name, reason })));
 
 export const button = (text, onclick, more = {}) => h('button', { type: 'button', onclick, ...more }, text);

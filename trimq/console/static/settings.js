@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ask, button, download, field, filter, input, note, nothing, run, say, silent, table } from './parts.js';
+import { address, ask, button, download, field, filter, input, note, nothing, run, say, table } from './parts.js';
 import { count, number, t } from './words.js';
 
 function change(key, value, foreign) {
@@ -69,7 +69,6 @@ export default {
       h('div.bar', {}, h('h1', {}, t('Settings')), button(t('Save topics and groups'), save), button(t('Load them …'), load)),
       h('div.tabs', {}, [['', t('Configuration')], ['figures', t('Brokers’ figures')]].map(([name, text]) => h('a', { href: address('settings', name), 'aria-current': name === at.name ? 'page' : null }, text))),
       filter(t('Part of a key or value'), at, { name: 'differ', label: t('only where replicas differ') }),
-      silent(data.silent),
       rows.length
         ? table(t('Settings'), [
             [t('key'), (each) => each.key.split(/(?=[A-Z][a-z])/).map((part) => [part, h('wbr', {})]), { class: 'name wrap' }],

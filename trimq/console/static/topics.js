@@ -2,7 +2,7 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ago, ask, button, consumeLine, facts, field, filter, go, groupLink, input, largest, link, measure, nothing, say, section, sendDialog, silent, table, topicLink, typed } from './parts.js';
+import { address, ago, ask, atLeast, button, consumeLine, facts, field, filter, go, groupLink, input, largest, link, measure, nothing, reading, say, section, sendDialog, table, topicLink, typed, unknown } from './parts.js';
 import { count, number, rate, t } from './words.js';
 
 const TYPES = ['', 'NORMAL', 'FIFO', 'DELAY', 'TRANSACTION', 'PRIORITY'];
@@ -51,11 +51,10 @@ function list(data, at) {
   return [
     h('div.bar', {}, h('h1', {}, t('Topics')), button(t('New topic'), () => edit()), button(t('Send a message'), () => sendDialog(), { class: 'main' })),
     filter(t('Part of a name'), at, { name: 'system', label: t('the system’s too') }),
-    silent(data.silent),
     rows.length
       ? table(t('Topics'), [
           [t('topic'), (each) => [topicLink(each.name), each.perm === 6 ? null : h('small.warn', {}, ' ', rights(each.perm))], { class: 'name' }],
-          [t('messages'), (each) => number(each.messages), { right: true }],
+          [t('messages'), (each) => atLeast(each.messages), { right: true }],
           [t('in/s'), (each) => measure(each.rate, largest(rows, (row) => row.rate), rate(each.rate)), { right: true }],
           [t('last message'), (each) => ago(each.last), { right: true, class: 'line' }],
           [t('read by'), (each) => (each.readers.length ? each.readers.slice(0, 3).map((name, i) => [i ? ', ' : null, groupLink(name)]).concat(each.readers.length > 3 ? ` +${number(each.readers.length - 3)}` : null) : h('span.soft', {}, t('nobody'))), { wide: 1 }],
@@ -80,9 +79,8 @@ function one(data) {
       button(t('Change'), () => edit(name, was)),
       button(t('Delete'), () => remove(name)),
       button(t('Send a message'), () => sendDialog(name), { class: 'main' })),
-    silent(data.silent),
     facts(
-      [t('messages'), number(messages)],
+      [t('messages'), atLeast(messages)],
       [t('coming in'), [rate(data.rate), h('small', {}, ` ${t('/s, last minute')}`)]],
       [t('in 24 h'), day(data)],
       [t('last message'), ago(Math.max(0, ...queues.map((each) => each.last)))],
@@ -92,9 +90,9 @@ function one(data) {
       readers.length
         ? table(t('Who reads it'), [
             [t('group'), (each) => groupLink(each.group), { class: 'name' }],
-            [t('behind'), (each) => number(each.behind), { right: true }],
-            [t('stands at'), (each) => (each.behind ? ago(each.since) : h('span.good', {}, t('the end'))), { right: true, class: 'line' }],
-            [t('members'), (each) => (each.members ? number(each.members) : h('span', { class: each.behind ? 'bad' : 'soft' }, t('none'))), { right: true }],
+            [t('behind'), (each) => atLeast(each.behind), { right: true }],
+            [t('stands at'), (each) => (each.behind ? ago(each.since) : reading.partial ? unknown() : h('span.good', {}, t('the end'))), { right: true, class: 'line' }],
+            [t('members'), (each) => (each.members || reading.partial ? atLeast(each.members) : h('span', { class: each.behind ? 'bad' : 'soft' }, t('none'))), { right: true }],
             [t('done/s'), (each) => rate(each.rate), { right: true, wide: 1 }],
           ], readers, { key: (each) => each.group })
         : nothing(t('No consumer group has read this topic.'), consumeLine(name))),

@@ -1,7 +1,7 @@
 // What is due when, and which transactions are undecided, for how long?
 
 import { h } from './dom.js';
-import { address, ago, button, link, moment, nothing, run, section, sendDialog, table, topicLink, unable } from './parts.js';
+import { address, ago, button, link, moment, nothing, placeholder, run, section, sendDialog, table, topicLink, unable } from './parts.js';
 import { number, size, span, t } from './words.js';
 
 function due(each) {
@@ -11,7 +11,7 @@ function due(each) {
 
 // Their messages are stored and hidden until their producers say what becomes of them.
 function transactions(told) {
-  if (!told) return nothing(t('These brokers do not tell their undecided transactions.'));
+  if (!told) return placeholder(t('These brokers do not tell their undecided transactions.'));
   if (!told.open) return nothing(t('No transaction waits for a decision.'));
   return [
     table(t('Undecided transactions'), [
@@ -32,7 +32,7 @@ export default {
   command: (at) => ['timer', 'list', ...(at.all.topic ? ['-t', at.all.topic] : [])],
   view: (data, at, { foreign }) => [
     h('div.bar', {}, h('h1', {}, t('Waiting for their time')), button(t('Send one'), () => sendDialog(at.all.topic ?? ''), { class: 'main' })),
-    data.unable ? nothing(t('These brokers do not tell what waits: {reason}', { reason: foreign ? t('RocketMQ has no request for it.') : data.unable }), unable(t('Call back'))) : null,
+    data.unable ? placeholder(t('These brokers do not tell what waits: {reason}', { reason: foreign ? t('RocketMQ has no request for it.') : data.unable }), unable(t('Call back'))) : null,
     data.rows.length
       ? table(t('Waiting for their time'), [
           [t('due'), due, { class: 'line name' }],

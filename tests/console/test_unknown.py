@@ -1,0 +1,170 @@
+"""No page or action of the console reports health or success that it could not observe.
+
+Every feed and action is listed here, so a new one fails these tests until it is classified.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from typing import Any
+
+import msgspec
+import pytest
+import trio
+from trio.testing import MockClock
+
+from tests.broker.support import LoopClock
+from tests.cli.site import NO_LOGIN, Site, login, open_site
+from trimq.console.actions import Actions, Drills
+from trimq.console.desk import Desk
+from trimq.console.feeds import READ_S, News, outcome
+from trimq.console.sampler import Sampler
+from trimq.console.server import _kinds
+
+pytestmark = pytest.mark.trio
+
+PLACE = {"topic": "T", "queue": "broker-a:0", "offset": "0"}
+PAGES: list[tuple[str, dict[str, str]]] = [
+    ("topics", {}),
+    ("topic", {"name": "T"}),
+    ("groups", {}),
+    ("group", {"name": "g"}),
+    ("messages", {"topic": "T"}),
+    ("messages", {"topic": "T", "key": "k"}),
+    ("message", PLACE),
+    ("message", {"id": "0" * 32}),
+    ("waiting", {}),
+    ("dead", {}),
+    ("dead", {"group": "g"}),
+    ("dead", {"group": "unused"}),
+    ("settings", {}),
+    ("settings", {"figures": "yes"}),
+    ("search", {"q": "T"}),
+    ("accounts", {}),
+]
+VERDICTS = ("cluster", "pulse", "health")
+LOCAL = ("drill",)
+"""The last drill on the console's machine: it says nothing about the cluster."""
+
+ACTIONS: dict[str, dict[str, str]] = {
+    "preview_delete_topic": {"name": "T"},
+    "preview_reset": {"group": "g", "topic": "T", "to": "first"},
+    "definitions": {},
+    "export_letters": {"group": "g"},
+    "redrive": {"group": "g"},
+    "reset": {"group": "g", "topic": "T", "to": "first"},
+    "enable": {"group": "g", "on": "yes"},
+    "clone": {"group": "g", "name": "h"},
+    "create_group": {"name": "h"},
+    "create_topic": {"name": "N"},
+    "transfer": {"group": "broker-a"},
+    "cancel_timer": {"topic": "T", "id": "0" * 32},
+    "consume": {**PLACE, "group": "g", "client": "member"},
+    "stack": {"group": "g", "client": "member"},
+    "set_config": {"key": "fileReservedTime", "value": "48"},
+    "add_account": {"name": "new"},
+    "grant": {"name": "idle", "look": "yes"},
+    "revoke": {"name": "idle", "resource": "Cluster:*"},
+    "enable_account": {"name": "idle", "on": "yes"},
+    "rotate": {"name": "idle"},
+    "finish_rotation": {"name": "idle", "force": "yes"},
+    "remove_account": {"name": "idle"},
+    "delete_group": {"group": "g"},
+    "delete_topic": {"name": "T"},
+}
+ANY_GROUP: dict[str, dict[str, str]] = {"send": {"topic": "T", "body": "x"}, "drill": {}, "stop_drill": {}}
+"""Actions that need rights, but not every replica group."""
+
+
+class Console:
+    """The feeds and actions of one account, as JSON."""
+
+    def __init__(self, desk: Desk, nursery: trio.Nursery) -> None:
+        sampler, drills = Sampler(desk), Drills(nursery)
+        nursery.start_soon(sampler.run)
+        self.feeds = _kinds(desk, sampler, drills, News())
+        self.actions = Actions(desk, drills).table()
+        assert set(self.feeds) == {*dict(PAGES), *VERDICTS, *LOCAL}
+        assert set(self.actions) == {*ACTIONS, *ANY_GROUP}
+
+    async def read(self, name: str, arguments: Mapping[str, str]) -> Any:
+        with trio.move_on_after(READ_S):
+            return msgspec.to_builtins(await outcome("data", self.feeds[name].read(arguments)))
+        return {"error": "timeout"}
+
+    async def complete_pages(self) -> list[tuple[str, dict[str, str]]]:
+        """The pages that show neither an error nor a warning that data is missing."""
+        readings = [(page, await self.read(*page)) for page in PAGES]
+        assert not [reading for _, reading in readings if "the console failed" in reading.get("error", "")]
+        return [page for page, reading in readings if "data" in reading and not reading["data"]["silent"]]
+
+    async def successes(self, actions: Mapping[str, Mapping[str, str]]) -> list[str]:
+        results = {name: await outcome("done", self.actions[name](actions[name])) for name in actions}
+        assert not [result for result in results.values() if "the console failed" in str(result.get("error"))]
+        partly = {name for name, it in results.items() if isinstance(it.get("done"), dict) and it["done"].get("failed")}
+        return [name for name, result in results.items() if "done" in result and name not in partly]
+
+
+@asynccontextmanager
+async def open_console(
+    site: Site, who: Mapping[str, str | None], monkeypatch: pytest.MonkeyPatch
+) -> AsyncIterator[Console]:
+    monkeypatch.setattr("trimq.console.server.SystemClock", LoopClock)
+    async with (
+        site.connect(who, default_timeout=5.0) as client,
+        client.pull() as reader,
+        trio.open_nursery() as nursery,
+    ):
+        console = Console(Desk(client, reader), nursery)
+        await trio.sleep(2)
+        yield console
+        nursery.cancel_scope.cancel()
+
+
+async def test_an_admin_sees_complete_pages(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> None:
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.add_accounts()
+        async with open_console(site, login("root"), monkeypatch) as console:
+            assert await console.complete_pages() == [page for page in PAGES if "id" not in page[1]]
+            assert set(ACTIONS) - set(await console.successes(ACTIONS)) == {"cancel_timer", "consume", "stack"}
+
+
+@pytest.mark.parametrize(
+    "who", [NO_LOGIN, login("root", "a-wrong-secret"), login("idle")], ids=["no login", "wrong secret", "no rights"]
+)
+async def test_nothing_succeeds_when_it_is_refused(
+    who: Mapping[str, str | None], monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.add_accounts()
+        async with open_console(site, who, monkeypatch) as console:
+            assert await console.complete_pages() == []
+            assert {each["state"] for each in (await console.read("health", {}))["data"]["findings"]} == {"unknown"}
+            for name in ("cluster", "pulse"):
+                assert [group["hidden"] for group in (await console.read(name, {}))["data"]["groups"]] == [True, True]
+            assert await console.successes({"stop_drill": {}}) == [], "before a drill could start"
+            assert await console.successes(ACTIONS | ANY_GROUP) == []
+
+
+@pytest.mark.parametrize("outage", [Site.lose_majority, Site.lose_group])
+async def test_a_partial_result_is_marked(
+    outage: Any, monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.add_accounts()
+        await outage(site)
+        async with open_console(site, login("root"), monkeypatch) as console:
+            served_by_followers = [page for page in PAGES if page[0] in ("settings", "search") or "key" in page[1]] * (
+                outage is Site.lose_majority
+            )
+            assert await console.complete_pages() == served_by_followers
+            groups = (await console.read("groups", {}))["data"]
+            assert ([row["behind"] for row in groups["rows"]], list(groups["silent"])) == ([1], ["broker-a"])
+            assert "unhealthy" in {each["state"] for each in (await console.read("health", {}))["data"]["findings"]}
+            leaders = {
+                group["name"]: group["leader"] for group in (await console.read("cluster", {}))["data"]["groups"]
+            }
+            assert leaders.keys() == {"broker-a", "broker-b"}
+            assert leaders["broker-a"] is None
+            assert await console.successes(ACTIONS) == ["definitions"] * (outage is Site.lose_majority)
