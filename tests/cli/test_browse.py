@@ -14,7 +14,7 @@ from tests.broker.support import World, open_local
 from tests.broker.test_registration import NAMESRV, name_server
 from tests.cli.test_operators import run, sent, told
 from trimq.cli.admin.session import Session
-from trimq.cli.admin.topic import _forget
+from trimq.cli.admin.topic import forget_topic
 from trimq.remoting.client import open_remoting_client
 
 Names = Callable[[str], str]
@@ -143,10 +143,10 @@ async def test_name_servers_forget_a_topic_that_no_broker_has_and_keep_one_that_
         session = Session(client, NAMESRV)
         await user.send("T", b"x")
         await trio.sleep(0.5)
-        assert await _forget(session, "T", {"elsewhere"}) == []
+        assert await forget_topic(session, "T", {"elsewhere"}) == []
         assert await session.route("T") is not None
-        assert await _forget(session, "T", {"broker-a"}) == []
+        assert await forget_topic(session, "T", {"broker-a"}) == []
         assert await session.route("T") is None
     async with open_remoting_client(world.at("10.0.9.9")) as client:
-        (nobody,) = await _forget(Session(client, NAMESRV), "T", {"broker-a"})
+        (nobody,) = await forget_topic(Session(client, NAMESRV), "T", {"broker-a"})
         assert "cannot connect" in nobody
