@@ -10,6 +10,7 @@ import os
 import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar, cast
 from urllib.parse import urlsplit
@@ -95,13 +96,15 @@ class Folder(_Blocking):
         self._check_root()
         folders = [self._root / each for each in reversed(Path(name).parents)]
         for folder in folders[1:]:
-            folder.mkdir(exist_ok=True)
+            folder.mkdir(0o700, exist_ok=True)
         # Each attempt has a file of its own: one that was given up may still be writing.
         owner = name.rpartition("@")[2]
         for left in folders[-1].glob(f"part-{owner}-*"):
             left.unlink(missing_ok=True)
         part = folders[-1] / f"part-{owner}-{os.getpid()}-{id(source)}"
         with part.open("xb") as file:
+            with suppress(OSError):  # some mounts have no modes
+                part.chmod(0o600)  # the log holds the secrets of accounts
             shutil.copyfileobj(source, file, COPY_BYTES)
             file.flush()
             os.fsync(file.fileno())

@@ -497,8 +497,26 @@ def _pread_all(fd: int, at: int, size: int) -> bytes:
     return b"".join(parts)
 
 
+def _open_private(path: Path, flags: int) -> int:
+    fd = os.open(path, flags, 0o600)
+    _restrict(fd, 0o600)
+    return fd
+
+
+def _make_private_dir(path: Path) -> None:
+    path.mkdir(0o700, exist_ok=True)
+    _restrict(path, 0o700)
+
+
+def _restrict(target: int | Path, mode: int) -> None:
+    """Tighten the mode of a file or directory that an older version created."""
+    with suppress(OSError):  # another user owns it, or the file system has no modes
+        if os.stat(target).st_mode & 0o077:
+            os.chmod(target, mode)
+
+
 class RealFileSystem:
-    """Files of the operating system under `root`, which must exist."""
+    """Files of the operating system under `root`, which must exist. They hold secrets, so they are private."""
 
     def __init__(self, root: str | os.PathLike[str], *, limiter: trio.CapacityLimiter | None = None) -> None:
         self.root = Path(root)
@@ -507,7 +525,7 @@ class RealFileSystem:
     async def open(self, path: str, *, create: bool = False) -> File:
         full = self._full(path)
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
-        fd = await self._in_thread(lambda: os.open(full, flags, 0o644))
+        fd = await self._in_thread(lambda: _open_private(full, flags))
         return _RealFile(fd, path, self._limiter)
 
     async def listdir(self, path: str) -> list[str]:
@@ -516,7 +534,7 @@ class RealFileSystem:
 
     async def mkdir(self, path: str) -> None:
         full = self._full(path)
-        await self._in_thread(lambda: full.mkdir(exist_ok=True))
+        await self._in_thread(lambda: _make_private_dir(full))
 
     async def rename(self, old: str, new: str) -> None:
         source, target = self._full(old), self._full(new)
@@ -559,8 +577,8 @@ async def open_file_system(root: str | os.PathLike[str]) -> AsyncIterator[RealFi
     Raises `BlockingIOError` when another process has it.
     """
     path = Path(root)
-    await trio.to_thread.run_sync(lambda: path.mkdir(parents=True, exist_ok=True))
-    fd = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    await trio.to_thread.run_sync(lambda: path.mkdir(0o700, parents=True, exist_ok=True))
+    fd = _open_private(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC)
     try:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -1,0 +1,42 @@
+"""The log and its snapshots hold the secrets of accounts, so only the broker's user may read a store."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import trimq.blocking
+from trimq.standalone import BrokerThread
+
+
+@pytest.fixture(autouse=True)
+def usual_umask() -> Iterator[None]:
+    before = os.umask(0o022)
+    yield
+    os.umask(before)
+
+
+def run_broker(folder: Path) -> Path:
+    """Returns the root of its store."""
+    with BrokerThread(directory=folder) as broker, trimq.blocking.connect(broker.namesrv) as mq:
+        mq.send("orders", b"42")
+    [lock] = folder.rglob("lock")
+    return lock.parent
+
+
+def test_a_new_store_is_private(tmp_path: Path) -> None:
+    store = run_broker(tmp_path / "data")
+    modes = {(each.is_dir(), each.stat().st_mode & 0o777) for each in (store, *store.rglob("*"))}
+    assert modes == {(True, 0o700), (False, 0o600)}
+
+
+def test_the_store_of_an_older_version_becomes_private(tmp_path: Path) -> None:
+    store = run_broker(tmp_path)
+    for each in store.rglob("*"):
+        each.chmod(0o755 if each.is_dir() else 0o644)
+    run_broker(tmp_path)
+    assert not [each.name for each in store.iterdir() if each.is_dir() and each.stat().st_mode & 0o077]
+    assert not [each.name for each in (store / "commitlog").iterdir() if each.stat().st_mode & 0o077]
