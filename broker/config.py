@@ -607,6 +607,12 @@ class BrokerConfig:
         check_tls(self.tls_mode, self.tls_certificate, self.tls_key, self.tls_authority)
         if self.acl_file and not self.acl:
             raise ConfigError("aclFile is read only with aclEnable=true")
+        first, inner = self.first_account, self.inner_account
+        if first is not None and inner is not None and first.user == inner.user and first != inner:
+            raise ConfigError(
+                f"initAuthenticationUser and innerClientAuthenticationCredentials give {first.user} different secrets:"
+                " use two names, or one secret"
+            )
         if self.peers_proven and self.inner_account is None:
             raise ConfigError("peerAuthenticationRequired = 'true': needs innerClientAuthenticationCredentials")
         if self.listen_port == 1:

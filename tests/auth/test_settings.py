@@ -6,7 +6,10 @@ import pytest
 
 import namesrv.config
 from broker.config import BrokerConfig, ConfigError, TlsMode, parse_settings
+from broker.process import StartError, open_broker
+from tests.broker.support import World, local_config
 from trimq.typed_text import read_properties, read_toml
+from trimq.wire.signature import Credentials
 
 CERTIFICATE = "tls.server.certPath=a.pem\ntls.server.keyPath=a.key\n"
 MUTUAL = f"{CERTIFICATE}tls.server.trustCertPath=ca.pem\n"
@@ -102,3 +105,30 @@ def test_the_settings_of_rocketmqs_acl_2_start_a_broker() -> None:
         aclCacheMaxNum=1000
         statefulAuthorizationCacheExpiredSecond=60"""
     assert broker(text).accounts_required
+
+
+def accounts(first_secret: str, inner_secret: str) -> str:
+    return (
+        f'initAuthenticationUser={{"username":"chief","password":"{first_secret}"}}\n'
+        f'innerClientAuthenticationCredentials={{"accessKey":"chief","secretKey":"{inner_secret}"}}\n'
+    )
+
+
+def test_one_account_cannot_have_two_secrets() -> None:
+    assert broker(accounts("s3cret-one", "s3cret-one")).first_account is not None
+    with pytest.raises(ConfigError, match=r"initAuthenticationUser and innerClient.* chief") as refused:
+        broker(accounts("s3cret-one", "s3cret-two"))
+    assert "s3cret" not in str(refused.value)
+
+
+@pytest.mark.trio
+async def test_nor_can_it_in_two_files_of_one_process() -> None:
+    configs = [
+        local_config(
+            broker_name=name, store_dir=name, listen_port=0, first_account=Credentials("chief", f"s3cret-{name}")
+        )
+        for name in "ab"
+    ]
+    with pytest.raises(StartError, match=r"chief .* different secrets"):
+        async with open_broker(configs, World().env()):
+            pass
