@@ -86,6 +86,10 @@ def _locking_group(command: Command) -> Iterable[str]:
     return [LockRequest.from_json(command.body).consumerGroup]
 
 
+def _locked_topics(command: Command) -> Iterable[str]:
+    return {queue.topic for queue in LockRequest.from_json(command.body).mqSet}
+
+
 def _checked_topic(command: Command) -> Iterable[str]:
     return [CheckClientRequest.from_json(command.body).subscriptionData.topic]
 
@@ -105,7 +109,7 @@ def _assigned_group(command: Command) -> Iterable[str]:
 SEND_ALL: Final[Right] = (Need(TOPIC, (PUB,), _in_batch),)
 CONSUME_ALL: Final[Right] = (Need(TOPIC, (SUB,), _ack_topics), Need(GROUP, (SUB,), _ack_groups))
 BEAT: Final[Right] = (Need(GROUP, (SUB,), _heartbeat_groups, True), Need(TOPIC, (SUB,), _heartbeat_topics, True))
-LOCK: Final[Right] = (Need(GROUP, (SUB,), _locking_group),)
+LOCK: Final[Right] = (Need(GROUP, (SUB,), _locking_group), Need(TOPIC, (SUB,), _locked_topics, optional=True))
 CHECK: Final[Right] = (Need(TOPIC, (SUB,), _checked_topic), Need(GROUP, (SUB,), _checked_group))
 ASSIGN: Final[Right] = (Need(TOPIC, (SUB,), _assigned_topic), Need(GROUP, (SUB,), _assigned_group))
 

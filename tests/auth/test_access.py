@@ -344,3 +344,13 @@ async def test_no_log_line_and_no_trace_of_an_error_holds_a_secret(
         shown = [repr(replica.config), repr(replica.state.accounts.by_name), repr(vars(admin.client))]
         assert len(written) > 5
         assert not [line for line in written + shown if "s3cret" in line]
+
+
+@pytest.mark.parametrize("code", [Code.LOCK_BATCH_MQ, Code.UNLOCK_BATCH_MQ])
+async def test_locking_a_queue_needs_the_right_to_read_its_topic(autojump_clock: MockClock, code: int) -> None:
+    async with with_accounts() as (_replica, _nobody, admin, orders, _world):
+        for topic, expected in (("orders", 0), ("secrets", ResponseCode.NO_PERMISSION)):
+            await admin.send(topic, b"x")
+            queues = [{"topic": topic, "brokerName": "broker-a", "queueId": 0}]
+            lock = body({"clientId": "c", "consumerGroup": "orders", "mqSet": queues})
+            assert (await orders.ask(code, {}, lock)).code == expected

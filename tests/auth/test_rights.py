@@ -16,6 +16,7 @@ from tests.auth.test_access import make, policy, with_accounts
 from tests.broker.support import User, open_user
 from trimq.wire.body.atomic import AtomicMessage, encode_atomic
 from trimq.wire.body.heartbeat import (
+    MQ,
     CheckClientRequest,
     ConsumerData,
     HeartbeatData,
@@ -51,13 +52,14 @@ HOLDERS = {
     "everything": [(kind, action) for kind in (TOPIC, GROUP, CLUSTER) for action in SEE],
 }
 """What each account may do: with the topic `t`, the group `g`, the cluster."""
+QUEUE = MQ(topic="t", brokerName="broker-a", queueId=0)
 BODIES = {
     Code.SEND_ATOMIC: encode_atomic([AtomicMessage("t", 0, 0, 0, b"", b"x")]),
     Code.HEART_BEAT: HeartbeatData(
         clientID="c", consumerDataSet=[ConsumerData(groupName="g", subscriptionDataSet=[SubscriptionData.of("t")])]
     ).to_json(),
-    Code.LOCK_BATCH_MQ: LockRequest(clientId="c", consumerGroup="g").to_json(),
-    Code.UNLOCK_BATCH_MQ: LockRequest(clientId="c", consumerGroup="g").to_json(),
+    Code.LOCK_BATCH_MQ: LockRequest(clientId="c", consumerGroup="g", mqSet=[QUEUE]).to_json(),
+    Code.UNLOCK_BATCH_MQ: LockRequest(clientId="c", consumerGroup="g", mqSet=[QUEUE]).to_json(),
     Code.CHECK_CLIENT_CONFIG: CheckClientRequest(group="g", subscriptionData=RawSubscription(topic="t")).to_json(),
     Code.QUERY_ASSIGNMENT: QueryAssignmentRequest(topic="t", consumerGroup="g", clientId="c").to_json(),
     Code.BATCH_ACK_MESSAGE: BatchAckRequest(acks=[BatchAck(group="g", topic="t", start=0, queue=0, pop_ms=0, bits="")])
