@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account, Policy
-from trimq.message.names import DLQ_PREFIX, RETRY_PREFIX, reply_topic
+from trimq.message.names import DLQ_PREFIX, RETRY_PREFIX, is_reserved, reply_topic
 
 __all__ = ["Decider", "Decision"]
 
@@ -52,10 +52,16 @@ class Decider:
                 break
         return decision
 
+    def _mixes_topics(self, topic: str) -> bool:
+        """Whether reading it shows messages of any topic. `*` stands for a request that names no topic."""
+        return topic == "*" or is_reserved(topic) or topic in self._open_topics
+
     def _topic(self, account: Account, topic: str, action: str, address: str, group: str) -> Decision:
         if action == PUB and topic in self._open_topics:
             return Decision(True, "every account may send traces and replies")
         policy = account.deciding(TOPIC, topic, action, address)
+        if action == SUB and self._mixes_topics(topic) and not _names_exactly(policy, topic):
+            return _read_all(account, address)
         # Using a consumer group includes sending to its retry and dead-letter topics.
         on_group = SUB if action == PUB else action
         if topic.startswith(DLQ_PREFIX) and policy is None:
@@ -70,6 +76,18 @@ class Decider:
         if topic != owner and account.may(GROUP, group, (SUB,), address) and account.may(TOPIC, topic, (SUB,), address):
             return Decision(True, f"it may read {topic} as {group}")
         return _of(account.deciding(GROUP, owner, action, address))
+
+
+def _names_exactly(policy: Policy | None, topic: str) -> bool:
+    return policy is not None and topic != "*" and policy.resource == f"{TOPIC}:{topic}"
+
+
+def _read_all(account: Account, address: str) -> Decision:
+    """Allowed if a policy covers all topics, and no other makes an exception."""
+    exceptions = [each.resource.partition(":")[2] for each in account.policies if each.resource.startswith(TOPIC)]
+    decisions = [_of(account.deciding(TOPIC, name, SUB, address)) for name in ("*", *exceptions)]
+    denial = next((each for each in decisions if not each.allowed), None)
+    return decisions[0] if denial is None else Decision(False, f"it holds messages of all topics, and {denial.reason}")
 
 
 def _of(policy: Policy | None) -> Decision:

@@ -354,3 +354,30 @@ async def test_locking_a_queue_needs_the_right_to_read_its_topic(autojump_clock:
             queues = [{"topic": topic, "brokerName": "broker-a", "queueId": 0}]
             lock = body({"clientId": "c", "consumerGroup": "orders", "mqSet": queues})
             assert (await orders.ask(code, {}, lock)).code == expected
+
+
+@pytest.mark.parametrize(
+    ("policies", "allowed"),
+    [
+        ([policy("Topic:*", "Sub")], True),
+        ([policy("Topic:*", "Sub"), policy("Topic:pay", "Pub", decision="Deny")], True),
+        ([policy("Topic:*", "Sub"), policy("Topic:pay", "Sub", decision="Deny")], False),
+        ([policy("*", "All"), policy("Topic:pay*", "All", decision="Deny")], False),
+        ([policy("Topic:S*", "Sub"), policy("Topic:r*", "Sub")], False),
+    ],
+)
+async def test_what_mixes_all_topics_needs_the_right_to_read_them_all(
+    autojump_clock: MockClock, policies: list[dict[str, Any]], allowed: bool
+) -> None:
+    account = Credentials("wide", "s3cret-wide")
+    async with (
+        with_accounts() as (replica, _nobody, admin, _orders, world),
+        open_user(world, replica.address, account=account) as wide,
+    ):
+        await make(admin, account, *policies)
+        answers = [
+            await wide.pull("SCHEDULE_TOPIC_XXXX", 0, 0, group="TRIMQ_PULL"),
+            await wide.pull("rmq_sys_wheel_timer", 0, 0, group="TRIMQ_PULL"),
+            await wide.ask(Code.LIST_TIMERS),
+        ]
+        assert {each.code != ResponseCode.NO_PERMISSION for each in answers} == {allowed}
