@@ -24,7 +24,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from broker.features.feature import Feature, ReplicaContext
 from trimq.errors import BadRequest, RecordError
 from trimq.grpc import rocketmq_pb2 as pb
-from trimq.grpc.calls import Exchange, Steps, transaction_id
+from trimq.grpc.calls import ENTRIES_MAX, Exchange, Steps, transaction_id
 from trimq.grpc.route import QUEUES_OF_NEW
 from trimq.grpc.status import Code, Refusal, common, status_of
 from trimq.message import properties
@@ -59,6 +59,7 @@ BORN_HOST: Final = "__BORNHOST"
 
 USER_PROPERTIES_MAX: Final = 128
 GROUP_BYTES_MAX: Final = 64
+_GZIP_MAGIC: Final = b"\x1f\x8b"
 
 _HIDDEN: Final = properties.RESERVED | {PRIORITY, LITE}
 """No user's properties."""
@@ -143,8 +144,8 @@ def properties_of(message: pb.Message, kind: int) -> str:
     return properties.format(found)
 
 
-def body_of(message: pb.Message, kind: int) -> tuple[bytes, int]:
-    """The body, if it arrived as it was sent, and the record's flags. Raises `Refusal`.
+def body_of(message: pb.Message, kind: int, max_bytes: int) -> tuple[bytes, int, int]:
+    """The verified body, the record's flags, and the bytes decompressed: at most `max_bytes`. Raises `Refusal`.
 
     One that is packed as gzip says is stored unpacked: clients of the other protocol know zlib's own form only.
     """
@@ -153,15 +154,21 @@ def body_of(message: pb.Message, kind: int) -> tuple[bytes, int]:
     if digest.checksum and digest.checksum.upper() != _checksum(message.body, digest.type):
         raise Refusal(Code.MESSAGE_CORRUPTED, "the body does not match its digest: send the message again")
     if message.system_properties.body_encoding != pb.GZIP:
-        return message.body, flags
+        return message.body, flags, 0
     unpacker = zlib.decompressobj(16 + zlib.MAX_WBITS)
     try:
-        body = unpacker.decompress(message.body, MAX_EXPANDED_BYTES)
+        body = unpacker.decompress(message.body, max_bytes + 1)
     except zlib.error:
+        if message.body.startswith(_GZIP_MAGIC):  # it may have failed after any amount of work
+            return message.body, flags | COMPRESSED | COMPRESSION_ZLIB, max_bytes
         body = b""
+    if len(body) > max_bytes:
+        raise Refusal(
+            Code.MESSAGE_BODY_TOO_LARGE, "decompressed, the bodies of this call are over the limit (maxMessageSize)"
+        )
     if unpacker.eof:
-        return body, flags
-    return message.body, flags | COMPRESSED | COMPRESSION_ZLIB
+        return body, flags, len(body)
+    return message.body, flags | COMPRESSED | COMPRESSION_ZLIB, len(body)
 
 
 def _checksum(body: bytes, kind: int) -> str:
@@ -256,19 +263,25 @@ class Sending(Feature):
     def send(self, exchange: Exchange, request: pb.SendMessageRequest) -> Steps:
         if not request.messages:
             raise Refusal(Code.MESSAGE_CORRUPTED, "a send has a message")
-        answers = yield [self._request(message) for message in request.messages]
+        if len(request.messages) > ENTRIES_MAX:
+            raise Refusal(Code.BAD_REQUEST, f"{len(request.messages)} messages are over the limit of {ENTRIES_MAX}")
+        requests, budget = [], self._config.max_message_bytes
+        for message in request.messages:
+            kind = type_of(message)
+            body, flags, decompressed = body_of(message, kind, budget)
+            budget -= decompressed
+            requests.append(self._request(message, kind, body, flags))
+        answers = yield requests
         response = pb.SendMessageResponse()
         for message, answer in zip(request.messages, answers, strict=True):
             self._enter(response.entries.add(), message, answer)
         response.status.MergeFrom(common([entry.status for entry in response.entries]))
         return response
 
-    def _request(self, message: pb.Message) -> Command:
-        kind = type_of(message)
+    def _request(self, message: pb.Message, kind: int, body: bytes, flags: int) -> Command:
         topic = message.topic.name
         self._check_type(topic, kind)
         born = message.system_properties.born_timestamp
-        body, flags = body_of(message, kind)
         # `SendHeader.to_short_ext`, written out: it would take a tenth of the whole call.
         header = {
             "a": topic,

@@ -32,7 +32,7 @@ from broker.grpc.renewal import KEPT_MS, Renewal, receipt_of
 from broker.metadata.groups import settings_of
 from broker.metadata.ops import key_of
 from trimq.grpc import rocketmq_pb2 as pb
-from trimq.grpc.calls import NODE, Asked, Client, Exchange, Steps
+from trimq.grpc.calls import ENTRIES_MAX, NODE, Asked, Client, Exchange, Steps
 from trimq.grpc.route import Routing, assignment
 from trimq.grpc.settings import BACKOFF_S
 from trimq.grpc.status import OK, Code, Refusal, common, status_of
@@ -226,6 +226,8 @@ class Receiving(Feature):
 
     def ack(self, exchange: Exchange, request: pb.AckMessageRequest) -> Steps:
         group, topic = request.group.name, request.topic.name
+        if len(request.entries) > ENTRIES_MAX:
+            raise Refusal(Code.BAD_REQUEST, f"{len(request.entries)} entries are over the limit of {ENTRIES_MAX}")
         handles = [self._renewal.current(entry.receipt_handle) for entry in request.entries]
         answers = yield [ack_request(group, real_topic(topic, group, each.retry), each) for each in handles]
         for entry, answer in zip(request.entries, answers, strict=True):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import tracemalloc
 
 import pytest
@@ -87,3 +88,28 @@ async def test_a_body_over_the_limit_is_refused_as_such(autojump_clock):
         for size, code in ((1 << 20, Code.OK), ((1 << 20) + 1, Code.MESSAGE_BODY_TOO_LARGE)):
             [answer] = await client.ask("SendMessage", send_of(bytes(size), size))
             assert answer.status.code == code, answer.status.message
+
+
+async def test_the_messages_and_decompressed_bytes_of_a_send_are_limited(autojump_clock):
+    async with open_local() as (replica, _, world), consumer_of(world, replica, "many@1") as client:
+        [one] = send_of(b"x", 1).messages
+        [packed] = send_of(gzip.compress(bytes(3 << 20)), 2).messages
+        packed.system_properties.body_encoding = pb.GZIP
+        for messages, code in (
+            ([one] * 1_024, Code.OK),
+            ([one] * 1_025, Code.BAD_REQUEST),
+            ([packed], Code.OK),
+            ([packed] * 2, Code.MESSAGE_BODY_TOO_LARGE),
+        ):
+            [response] = await client.ask("SendMessage", pb.SendMessageRequest(messages=messages))
+            assert response.status.code == code, response.status.message
+
+
+async def test_a_request_over_its_size_or_its_number_of_fields_is_not_decoded(autojump_clock):
+    async with open_local() as (replica, _, world), consumer_of(world, replica, "large@1") as client:
+        keys = send_of(b"x", 1)
+        keys.messages[0].system_properties.keys.extend([""] * 50_000)
+        route = pb.QueryRouteRequest(topic=pb.Resource(name="t" * 70_000))
+        for name, request in (("SendMessage", keys), ("QueryRoute", route)):
+            trailers = await client.ended(client.call(name, request.SerializeToString(), **client.about))
+            assert (trailers["grpc-status"], "over the limit" in trailers["grpc-message"]) == ("8", True)

@@ -31,7 +31,8 @@ from google.protobuf.message import DecodeError, Message
 
 from trimq.errors import BadRequest, ProtocolError
 from trimq.grpc import rocketmq_pb2 as pb
-from trimq.grpc.connection import Call, GrpcConnection, Status
+from trimq.grpc.connection import MESSAGE_MAX_BYTES, Call, GrpcConnection, Status
+from trimq.grpc.fields import FIELDS_MAX, has_too_many_fields
 from trimq.grpc.rocketmq_pb2 import Endpoints, TelemetryCommand
 from trimq.grpc.status import Code, Refusal, status_of
 from trimq.message.sysflag import TRANSACTION_COMMIT, TRANSACTION_ROLLBACK
@@ -41,6 +42,7 @@ from trimq.wire.headers.transaction import EndTransactionHeader, RecallHeader, R
 from trimq.wire.signature import Credentials
 
 __all__ = [
+    "ENTRIES_MAX",
     "NODE",
     "Asked",
     "Client",
@@ -62,6 +64,17 @@ NODE: Final = "HTTP"
 """The language that Node's client names."""
 CLIENTS_MAX: Final = 1_024
 """Of one connection, which all clients of a Node process share. The oldest one without a stream makes room."""
+CLIENT_ID_MAX: Final = 1_024
+ENTRIES_MAX: Final = 1_024
+"""Messages in one send, receipt handles in one acknowledgement."""
+REQUEST_MAX_BYTES: Final = 64 << 10
+"""Of a request, decompressed, unless its call is listed below."""
+LARGER_REQUESTS: Final[Mapping[str, int]] = {
+    SERVICE + "SendMessage": MESSAGE_MAX_BYTES,
+    SERVICE + "AckMessage": 1 << 20,
+    TELEMETRY: 1 << 20,
+}
+_TOO_MANY_FIELDS: Final = f"the request is over the limit of {FIELDS_MAX} fields"
 
 Asked: TypeAlias = Sequence[Command]
 Steps: TypeAlias = Generator[Asked, Asked, Message | Sequence[Message]]
@@ -131,8 +144,8 @@ class Client:
         self.id = client_id
         self.peer = connection.peer
         self.local = connection.local
-        self.language = said.get("x-mq-language", "")
-        self.version = said.get("x-mq-client-version", "")
+        self.language = said.get("x-mq-language", "")[:64]
+        self.version = said.get("x-mq-client-version", "")[:64]
         self.closed = False
         self.left = False
         """Its stream or its connection has ended. (After a failover Go's works for minutes without a stream.)"""
@@ -243,6 +256,7 @@ class Clients:
         if call.path != TELEMETRY and call.path not in self._kinds:
             call.finish(Status.UNIMPLEMENTED, f"{call.path} is not served here")
             return
+        call.max_bytes = LARGER_REQUESTS.get(call.path, REQUEST_MAX_BYTES)
         try:
             self._authenticate(call)
         except Refusal as refusal:
@@ -280,6 +294,9 @@ class Clients:
         if call.data is not None:
             call.finish(Status.INVALID_ARGUMENT, "one request to a call")
             return
+        if has_too_many_fields(message, kind.request.DESCRIPTOR):
+            call.finish(Status.RESOURCE_EXHAUSTED, _TOO_MANY_FIELDS)
+            return
         try:
             request = kind.request.FromString(message)
         except DecodeError as error:
@@ -295,6 +312,9 @@ class Clients:
         self.advance(exchange, None)
 
     def _told(self, call: Call, message: bytes) -> None:
+        if has_too_many_fields(message, TelemetryCommand.DESCRIPTOR):
+            call.finish(Status.RESOURCE_EXHAUSTED, _TOO_MANY_FIELDS)
+            return
         try:
             client = self._client(call)
             client.telemetry, client.left = call, False
@@ -365,6 +385,8 @@ class Clients:
         client_id = call.metadata.get("x-mq-client-id", "")
         if not client_id:
             raise Refusal(Code.CLIENT_ID_REQUIRED, "the header x-mq-client-id is missing")
+        if len(client_id) > CLIENT_ID_MAX:
+            raise Refusal(Code.BAD_REQUEST, f"x-mq-client-id is over the limit of {CLIENT_ID_MAX} characters")
         credentials = self._authenticate(call)
         known = call.connection.data
         if known is None:

@@ -97,6 +97,7 @@ _PLAIN: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 _TEXT_MAX: Final = 1_000
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _PREFIX_BYTES: Final = 5
+_UNCOUNTED_HEADER_BYTES: Final = 64 * KIB
 
 
 def read_timeout(text: str) -> float:
@@ -303,6 +304,9 @@ class GrpcConnection:
         self._calls: dict[int, Call] = {}
         self._begun_bytes = 0
         """Of messages that are not whole yet."""
+        self._header_sizes: dict[int, int] = {}
+        """Of each open stream, as HTTP/2 counts them. HPACK lets a few bytes on the wire stand for all of them."""
+        self._header_bytes = 0
         self._piece = b""
         """Taken from HTTP/2, and not yet sent."""
         self._gone: list[Call] = []
@@ -383,6 +387,7 @@ class GrpcConnection:
             case ngh2.TrailersReceived():
                 self._on_data(event.stream_id, b"", True)
             case ngh2.StreamClosed():
+                self._header_bytes -= self._header_sizes.pop(event.stream_id, 0)
                 call = self._calls.get(event.stream_id)
                 if call is None:
                     pass
@@ -401,6 +406,9 @@ class GrpcConnection:
 
     def _on_request(self, stream_id: int, headers: tuple[ngh2.Header, ...], end: bool) -> None:
         metadata = {name.decode(): value.decode("latin-1") for name, value in headers}
+        size = sum(map(len, metadata)) + sum(map(len, metadata.values())) + 32 * len(metadata)
+        self._header_sizes[stream_id] = size
+        self._header_bytes += size
         if not metadata.get("content-type", "").startswith("application/grpc"):
             self._http.send_response(stream_id, _NO_GRPC, end_stream=True)
             return
@@ -419,7 +427,7 @@ class GrpcConnection:
             self._half_close(call)
 
     def _on_data(self, stream_id: int, data: bytes, end: bool) -> None:
-        if self._slow:
+        if self._slow and data:
             self._unread.append((stream_id, len(data)))
         else:
             self._http.acknowledge_received_data(len(data), stream_id)
@@ -592,7 +600,7 @@ class GrpcConnection:
     def _account(self) -> None:
         """Bring the server's count up to date, and slow down or close a client that does not read."""
         queued, limits = self.queued, self._server.limits
-        held = queued + self._begun_bytes
+        held = queued + self._begun_bytes + max(0, self._header_bytes - _UNCOUNTED_HEADER_BYTES)
         change, self.held_bytes = held - self.held_bytes, held
         if change > 0:
             self._server.held(self._link, change)
