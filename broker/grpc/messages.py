@@ -28,7 +28,7 @@ from trimq.grpc.calls import ENTRIES_MAX, Exchange, Steps, transaction_id
 from trimq.grpc.route import QUEUES_OF_NEW
 from trimq.grpc.status import Code, Refusal, common, status_of
 from trimq.message import properties
-from trimq.message.compression import MAX_EXPANDED_BYTES, decompress
+from trimq.message.compression import decompress
 from trimq.message.ids import host_text, offset_message_id, parse_offset_message_id
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.message.record import Record
@@ -59,6 +59,10 @@ BORN_HOST: Final = "__BORNHOST"
 
 USER_PROPERTIES_MAX: Final = 128
 GROUP_BYTES_MAX: Final = 64
+DELIVERED_MAX_BYTES: Final = 16 << 20
+"""A body that expands to more is delivered compressed. Clients refuse to send more than 4 MiB."""
+_LAST_MS: Final = 253_402_300_799_999
+"""The end of the year 9999: protobuf libraries reject a later timestamp."""
 _GZIP_MAGIC: Final = b"\x1f\x8b"
 
 _HIDDEN: Final = properties.RESERVED | {PRIORITY, LITE}
@@ -185,7 +189,7 @@ def received(record: Record, topic: str) -> pb.Message:
     """A stored message as a gRPC client sees it, under the name of its own topic."""
     found = properties.parse(record.properties)
     try:
-        body, encoding = decompress(record.body, record.sys_flag), pb.IDENTITY
+        body, encoding = decompress(record.body, record.sys_flag, DELIVERED_MAX_BYTES), pb.IDENTITY
     except (RecordError, BadRequest):  # as it came: one such message must not keep the others from their consumers
         body, encoding = bytes(record.body), pb.GZIP
     said = pb.SystemProperties(
@@ -194,13 +198,13 @@ def received(record: Record, topic: str) -> pb.Message:
         body_encoding=encoding,
         message_type=_type_of_record(found),
         keys=found.get(properties.KEYS, "").split(),
-        born_timestamp=timestamp(record.born_ms),
+        born_timestamp=timestamp(min(max(record.born_ms, 0), _LAST_MS)),
         born_host=found.get(BORN_HOST) or host_text(record.born_host),
         store_timestamp=timestamp(record.store_ms),
         store_host=host_text(record.store_host),
         queue_id=record.queue_id,
         queue_offset=record.queue_offset,
-        delivery_attempt=record.reconsume_times + 1,
+        delivery_attempt=min(max(record.reconsume_times, 0), 1 << 30) + 1,
     )
     if tag := found.get(properties.TAGS):
         said.tag = tag

@@ -4,6 +4,9 @@ All of it is pop consumption (`broker.features.pop`): a message is given out und
 acknowledged in time. A receipt handle is the pop's handle and the message's position in the log, by which a dead letter
 is made.
 
+A response holds `BODY_MAX` decompressed bytes; the pop leaves the rest in the queue. A larger or undecodable message
+comes alone, since a client that cannot read one message of a response drops all of them.
+
 Push consumers say no invisible time: their messages stay out while the client is there (`broker.grpc.renewal`).
 
 **QueryAssignment** says from where a consumer receives.
@@ -34,7 +37,7 @@ from broker.metadata.ops import key_of
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import ENTRIES_MAX, NODE, Asked, Client, Exchange, Steps
 from trimq.grpc.route import Routing, assignment
-from trimq.grpc.settings import BACKOFF_S
+from trimq.grpc.settings import BACKOFF_S, BODY_MAX
 from trimq.grpc.status import OK, Code, Refusal, common, status_of
 from trimq.message.names import RETRY_PREFIX
 from trimq.message.pop import ANY_QUEUE, GROUP_RETRY, NORMAL, real_topic
@@ -150,6 +153,7 @@ class Receiving(Feature):
             order=ordered,
             attempt_id=request.attempt_id,
             own_queues=_text(own),
+            expanded_max=BODY_MAX,
         )
         found = yield from self._failed_elsewhere(exchange, header)
         if not found:

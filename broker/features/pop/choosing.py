@@ -41,9 +41,12 @@ from broker.metadata.ops import LogicalTopicPut, key_of, queue_of, tid_of
 from broker.metadata.topics import TopicInfo
 from broker.server.request import Refused
 from broker.store.message_store import Found, NeedDisk
+from trimq.errors import BadRequest, RecordError
+from trimq.message.compression import decompress
 from trimq.message.names import BadName, check_group
 from trimq.message.pop import ANY_QUEUE, NORMAL, RETRY, pop_retry_topic
-from trimq.message.record import iter_records
+from trimq.message.record import iter_records, unpack_record
+from trimq.message.sysflag import COMPRESSED
 from trimq.remoting.server import ReplyTo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pop import INIT_MIN
@@ -88,6 +91,8 @@ class PopWait(Held):
     init: int
     own: frozenset[int] | None = None
     """Of the topic's queues only these; None: all."""
+    expanded_max: int = -1
+    """Bytes of the response, decompressed; -1: compressed bodies count as they are stored."""
     asks_only: bool = False
     by_priority: bool = False
     """The last look went from the highest priority down."""
@@ -361,6 +366,10 @@ class Part:
     refusal: Refused | None = None
     expired: bool = False
     """Messages were passed over for their time to live."""
+    expanded: int = 0
+    """Bytes of its records, decompressed; measured only for a pop with `expanded_max`."""
+    cut_short: bool = False
+    """Its next message did not fit into `expanded_max`."""
 
     @property
     def size(self) -> int:
@@ -465,7 +474,7 @@ class PopChoosing(Feature):
             if left <= 0 or room <= 0 or (gid, part.key) in self.reading:
                 got.rest += max(0, end - part.start)
             elif part.start < end:
-                found = self._read(wait, part, left, room)
+                found = self._read(wait, part, left, room, sum(each.expanded for each in got.parts))
                 if found is None:
                     got.disk = got.disk or part
                 elif part.refusal is not None:
@@ -473,7 +482,7 @@ class PopChoosing(Feature):
                 else:
                     got.rest += end - part.next
                     got.more = got.more or (part.next < end and not part.offsets)
-                    room -= part.size
+                    room = 0 if part.cut_short else room - part.size
             if wait.by_priority and part.next < end and part.refusal is None:
                 room = 0
             if part.offsets or self.worth_logging(wait, part):
@@ -514,7 +523,7 @@ class PopChoosing(Feature):
         start = max(self.start(wait, gid, key), self._store.queues.first_offset(key))
         return Part(flag, gid, key, start, start, batch=batch)
 
-    def _read(self, wait: PopWait, part: Part, count: int, size: int) -> Found | None:
+    def _read(self, wait: PopWait, part: Part, count: int, size: int, used: int) -> Found | None:
         """Fill a part from memory; None when the disk has to be asked."""
         wanted = wanted_of(wait, part)
         at = part.start
@@ -526,11 +535,11 @@ class PopChoosing(Feature):
         part.expired = self._counters.expired_messages > expired
         if isinstance(found, NeedDisk):
             return None
-        self.fill(wait, part, found)
+        self.fill(wait, part, found, used)
         return found
 
-    def fill(self, wait: PopWait, part: Part, found: Found) -> None:
-        """Give a part what was found for it."""
+    def fill(self, wait: PopWait, part: Part, found: Found, used: int = 0) -> None:
+        """Give a part what was found for it. `used`: the decompressed bytes of the parts before it."""
         if self._screen is not None:
             try:
                 found = self._screen(found, wait.topic, wait.group)
@@ -540,7 +549,15 @@ class PopChoosing(Feature):
         part.next = found.next_offset
         for raw in found.parts:
             for head in iter_records(raw):
-                part.records.append(bytes(raw[head.at : head.at + head.size]))
+                record = bytes(raw[head.at : head.at + head.size])
+                if wait.expanded_max >= 0:
+                    before = used + part.expanded
+                    size = _expanded_size(record, wait.expanded_max - before)
+                    if before and before + size > wait.expanded_max:
+                        part.next, part.cut_short = head.queue_offset, True
+                        return
+                    part.expanded += size
+                part.records.append(record)
                 part.offsets.append(head.queue_offset)
 
     def worth_logging(self, wait: PopWait, part: Part) -> bool:
@@ -567,6 +584,19 @@ class PopChoosing(Feature):
         """This replica leads no more."""
         self._skipped.clear()
         self._full.clear()
+
+
+def _expanded_size(raw: bytes, max_bytes: int) -> int:
+    """The size of a record with its body decompressed; more than `max_bytes` if it is larger, or undecodable."""
+    if len(raw) > max_bytes:
+        return len(raw)
+    try:
+        record = unpack_record(raw, check_body=False)
+        if not record.sys_flag & COMPRESSED:
+            return len(raw)
+        return len(raw) - len(record.body) + len(decompress(record.body, record.sys_flag, max_bytes))
+    except (RecordError, BadRequest):
+        return max_bytes + 1
 
 
 def wanted_of(wait: PopWait, part: Part) -> Selection:

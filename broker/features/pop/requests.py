@@ -275,6 +275,7 @@ class PopProcessor(Feature):
             return None
         wait = self._wait(request, reply, header.attempt_id, wanted)
         wait.count, wait.invisible_ms, wait.init = header.max_msg_nums, header.invisible_time, header.init_mode
+        wait.expanded_max = header.expanded_max
         if header.own_queues:
             wait.own = frozenset(int(each) for each in header.own_queues.split(",") if each.isdecimal())
         check_wait(self._config, self._intake, wait)

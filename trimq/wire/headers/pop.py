@@ -26,6 +26,8 @@ INIT_MAX = 1
 class PopHeader(Header, frozen=True, kw_only=True):
     """200050."""
 
+    quiet = frozenset({"expanded_max"})
+
     consumer_group: str
     topic: str
     queue_id: I32
@@ -44,6 +46,8 @@ class PopHeader(Header, frozen=True, kw_only=True):
     bname: str = ""
     own_queues: str = ""
     """trimq extension, with queue -1: any of these only, `,1,3,`. The others belong to members that pull."""
+    expanded_max: I32 = -1
+    """trimq extension: bytes of all messages together, decompressed. A larger or undecodable message comes alone."""
 
 
 class PopResponse(Header, frozen=True, kw_only=True):
