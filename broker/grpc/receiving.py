@@ -7,7 +7,7 @@ is made.
 A response holds `BODY_MAX` decompressed bytes; the pop leaves the rest in the queue. A larger or undecodable message
 comes alone, since a client that cannot read one message of a response drops all of them.
 
-Push consumers say no invisible time: their messages stay out while the client is there (`broker.grpc.renewal`).
+Push consumers set `auto_renew`: their messages stay out while the client is there (`broker.grpc.renewal`).
 
 **QueryAssignment** says from where a consumer receives.
 Pop shares the messages, not the queues, so every member gets the same list: each replica group with any of its queues.
@@ -131,7 +131,7 @@ class Receiving(Feature):
 
     def receive(self, exchange: Exchange, request: pb.ReceiveMessageRequest) -> Steps:
         group, topic = request.group.name, request.message_queue.topic.name
-        asked = request.HasField("invisible_duration")
+        asked = request.HasField("invisible_duration") and not request.auto_renew
         invisible_ms = _invisible(milliseconds(request.invisible_duration)) if asked else KEPT_MS
         ordered = self._ordered(group)
         poll_ms = milliseconds(request.long_polling_timeout) if request.HasField("long_polling_timeout") else POLL_MS

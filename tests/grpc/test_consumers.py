@@ -189,3 +189,15 @@ async def test_a_message_is_not_received_after_its_time_to_live(autojump_clock):
         assert [each.body for each in (await late.receive())[1]] == [b"60"]
         assert await late.receive() == (Code.MESSAGE_NOT_FOUND, [])
         assert replica.parts.counters.expired_messages == 1
+
+
+async def test_auto_renew_wins_over_an_invisible_time(autojump_clock):
+    """The C++ push consumer sends both."""
+    async with open_local() as (replica, user, world), consumer_of(world, replica, "slow@1") as slow:
+        await user.send("t", b"work")
+        await slow.subscribe()
+        _, [message] = await slow.receive(invisible_duration={"seconds": 30})
+        async with consumer_of(world, replica, "other@2") as other:
+            for _ in range(6):
+                assert await other.receive() == (Code.MESSAGE_NOT_FOUND, [])
+        assert await slow.ack(message) == Code.OK
