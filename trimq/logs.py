@@ -12,6 +12,8 @@ from typing import Final, TextIO
 
 import trio
 
+from trimq.escape import escape
+
 __all__ = ["FactsFormatter", "ThrottledLog", "library_log", "setup"]
 
 
@@ -28,7 +30,11 @@ class FactsFormatter(logging.Formatter):
         super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return _with_facts(super().formatMessage(record), record)
+        return escape(_with_facts(super().formatMessage(record), record))
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Indent the lines of a traceback, so that text in an exception cannot pass for a log line."""
+        return "\n  ".join(map(escape, super().format(record).split("\n")))
 
 
 def library_log(name: str) -> logging.Logger:
@@ -40,7 +46,7 @@ def library_log(name: str) -> logging.Logger:
 
 def _spell_out(record: logging.LogRecord) -> bool:
     if record.levelno >= logging.WARNING:
-        record.msg, record.args = _with_facts(record.getMessage(), record), ()
+        record.msg, record.args = escape(_with_facts(record.getMessage(), record)), ()
     return True
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async
 
 if TYPE_CHECKING:
     from trimq.cli.admin.session import Session
@@ -114,10 +114,10 @@ async def _add(namesrv: str, name: str, rights: Rights, admin: bool, secret: str
             await change_rights(session, leader, name, rights)
 
     await _everywhere(namesrv, work, new_secret=True)
-    click.echo(f"user    {name}\nsecret  {secret}    (shown only now)\n")
-    click.echo(f'Python  trimq.connect(..., user="{name}", secret="...")   or TRIMQ_USER, TRIMQ_SECRET')
-    click.echo(f'Java    new AclClientRPCHook(new SessionCredentials("{name}", "..."))')
-    click.echo(f'Go      WithCredentials(primitive.Credentials{{AccessKey: "{name}", SecretKey: "..."}})')
+    echo(f"user    {name}", f"secret  {secret}    (shown only now)", "")
+    echo(f'Python  trimq.connect(..., user="{name}", secret="...")   or TRIMQ_USER, TRIMQ_SECRET')
+    echo(f'Java    new AclClientRPCHook(new SessionCredentials("{name}", "..."))')
+    echo(f'Go      WithCredentials(primitive.Credentials{{AccessKey: "{name}", SecretKey: "..."}})')
 
 
 async def change_rights(session: Session, leader: str, name: str, rights: Rights, *, take: bool = False) -> None:
@@ -187,7 +187,7 @@ def _grant_or_revoke(take: bool) -> Callable[..., None]:
             await change_rights(session, leader, name, rights, take=take)
 
         run_async(partial(_everywhere, namesrv, work))
-        click.echo(f"{'taken from' if take else 'given to'} {name}: {_listed(rights)}")
+        echo(f"{'taken from' if take else 'given to'} {name}: {_listed(rights)}")
 
     return command
 
@@ -237,8 +237,8 @@ def rotate(name: str, finish: bool, force: bool, namesrv: str) -> None:
         return
     secret = new_secret()
     _user_change(name, namesrv, password=secret, rotate=True)
-    click.echo(f"secret  {secret}    (shown only now)")
-    click.echo(f"Change its clients, then: trimq account rotate {name} --finish")
+    echo(f"secret  {secret}    (shown only now)")
+    echo(f"Change its clients, then: trimq account rotate {name} --finish")
 
 
 @account.command("remove")
@@ -301,17 +301,17 @@ async def _show(namesrv: str, name: str) -> None:
     async def work(session: Session, leader: str) -> None:
         answer = await session.ask(leader, RequestCode.AUTH_GET_USER, {"username": name})
         if not answer.body:
-            click.echo(f"{leader}: there is no account {name}")
+            echo(f"{leader}: there is no account {name}")
             return
         user = UserInfo.from_json(answer.body)
         acl = await _acl_of(session, leader, name)
-        click.echo(f"{leader}: {user.userType}, {user.userStatus}d; {_shown(acl) if acl else 'no rights of its own'}")
+        echo(f"{leader}: {user.userType}, {user.userStatus}d; {_shown(acl) if acl else 'no rights of its own'}")
         for number, secret in enumerate(user.secrets if isinstance(user.secrets, list) else ()):
             since = f"{datetime.fromtimestamp(secret.sinceMs / 1000, UTC):%Y-%m-%d %H:%M}"
             unused = (
                 "not used since this broker leads" if secret.unusedMs < 0 else f"used {secret.unusedMs // 1000} s ago"
             )
-            click.echo(f"  {'an older secret' if number else 'secret'} of {since} UTC{', ' + unused if number else ''}")
+            echo(f"  {'an older secret' if number else 'secret'} of {since} UTC{', ' + unused if number else ''}")
 
     await _everywhere(namesrv, work)
 
@@ -357,9 +357,9 @@ async def _apply(namesrv: str, plan: dict[str, tuple[bool, Rights]], yes: bool) 
             for step in await _steps(session, group, leader, name, secrets[name], admin=admin, rights=rights)
         ]
         for step in steps:
-            click.echo(step.what)
+            echo(step.what)
         if not steps:
-            click.echo("nothing differs")
+            echo("nothing differs")
         elif yes or click.confirm("Do that?"):
             made: dict[str, None] = {}
             try:
@@ -368,7 +368,7 @@ async def _apply(namesrv: str, plan: dict[str, tuple[bool, Rights]], yes: bool) 
                     made |= dict.fromkeys([step.makes] if step.makes else ())
             finally:  # what is made is made: nobody could log in without its secret
                 for name in made:
-                    click.echo(f"user {name}  secret {secrets[name]}    (shown only now)")
+                    echo(f"user {name}  secret {secrets[name]}    (shown only now)")
 
 
 class _Step(NamedTuple):
@@ -447,7 +447,7 @@ async def _test(namesrv: str, name: str, word: str, what: str, address: str) -> 
             said = (await session.ask(leader, RequestCode.AUTH_GET_ACL, asked)).ext
             allowed = said.get("allowed") == "true"
             refused |= not allowed
-            click.echo(f"{group}: {'yes' if allowed else 'no'}: {said.get('why', 'there is no such account')}")
+            echo(f"{group}: {'yes' if allowed else 'no'}: {said.get('why', 'there is no such account')}")
     if refused:
         raise click.exceptions.Exit(1)
 
@@ -468,7 +468,7 @@ def import_file(file: Path, namesrv: str) -> None:
     found.sort(key=lambda each: each["admin"] != "true")  # the first account must be an admin
     run_async(partial(_import, namesrv, found))
     for notice in notices:
-        click.echo(notice)
+        echo(notice)
 
 
 async def _import(namesrv: str, accounts: Sequence[dict[str, str]]) -> None:
@@ -497,9 +497,9 @@ async def _import(namesrv: str, accounts: Sequence[dict[str, str]]) -> None:
                 await as_admin.ask(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, each)
 
     await _everywhere(namesrv, work)
-    click.echo(f"{len(accounts)} accounts taken over")
+    echo(f"{len(accounts)} accounts taken over")
     if others:
-        click.echo(f"not in the file, left as they are: {', '.join(sorted(others))}")
+        echo(f"not in the file, left as they are: {', '.join(sorted(others))}")
 
 
 @account.command("audit")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import sys
 from datetime import UTC, datetime
 from functools import partial
@@ -10,7 +9,8 @@ from typing import TYPE_CHECKING
 
 import click
 
-from trimq.cli.output import fail, namesrv_option, progress, read_time, run_async
+from trimq.cli.output import body_fields, echo, fail, namesrv_option, progress, read_time, run_async
+from trimq.escape import safe_json
 
 if TYPE_CHECKING:
     import trimq
@@ -109,7 +109,7 @@ async def _consume(
     async with open_session(namesrv) as session:
         down = list((await session.cluster(topic="" if "*" in topic else topic)).missing)
     if down and follow:
-        click.echo(f"warning: replica group {', '.join(down)} is down: its messages come when it is back", err=True)
+        echo(f"warning: replica group {', '.join(down)} is down: its messages come when it is back", err=True)
     wanted: trimq.Tag | trimq.Sql = trimq.Sql(sql) if sql else trimq.Tag(tag)
     left = math.inf if count is None else count
     with (
@@ -164,7 +164,7 @@ def _print(message: trimq.Received, as_json: bool, *, with_topic: bool = False) 
     if not as_json:
         tag = f" [{message.tag}]" if message.tag else ""
         topic = f"{message.topic} " if with_topic else ""
-        click.echo(f"{topic}{message.queue.group}:{message.queue.id}@{message.offset}{tag} {text}")
+        echo(f"{topic}{message.queue.group}:{message.queue.id}@{message.offset}{tag} {text}")
         return
     fields = {
         "id": message.id,
@@ -177,6 +177,6 @@ def _print(message: trimq.Received, as_json: bool, *, with_topic: bool = False) 
         "properties": dict(message.properties),
         "attempt": message.attempt,
         "stored_at": datetime.fromtimestamp(message.stored_ms / 1000, tz=UTC).isoformat(),
-        "body": text,
+        **body_fields(message.body),
     }
-    click.echo(json.dumps(fields, ensure_ascii=False))
+    echo(safe_json(fields))

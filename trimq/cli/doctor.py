@@ -19,7 +19,7 @@ import click
 from trimq.cli.admin.consumer import Summary, connected, progress_at, summaries
 from trimq.cli.admin.group import GroupView, statuses
 from trimq.cli.admin.session import Session, all_groups, in_parallel, open_session
-from trimq.cli.output import json_option, namesrv_option, print_json, run_async
+from trimq.cli.output import echo, json_option, namesrv_option, print_json, run_async
 from trimq.env import Clock
 from trimq.errors import BrokerError, Denied, TrimqError, first_cause
 from trimq.message.names import is_system_group
@@ -97,9 +97,9 @@ async def _doctor(namesrv: str, as_json: bool) -> None:
         print_json([asdict(each) for each in findings])
     else:
         for each in findings:
-            click.echo(f"{each.state}: {each.what}\n  {each.seen}\n  next: {each.next}\n")
+            echo(f"{each.state}: {each.what}", f"  {each.seen}", f"  next: {each.next}", "")
         if not findings:
-            click.echo("nothing is wrong")
+            echo("nothing is wrong")
     if findings:
         sys.exit(1)
 

@@ -9,8 +9,8 @@ line says why and what to do), 2 wrong usage (click's), 130 interrupted.
 
 from __future__ import annotations
 
-import json
 import sys
+from base64 import b64encode
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -18,11 +18,15 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import click
 
+from trimq.escape import escape, safe_json
+
 if TYPE_CHECKING:
     from trimq.client.client import Client
 
 __all__ = [
     "INTERRUPTED",
+    "body_fields",
+    "echo",
     "fail",
     "json_option",
     "namesrv_option",
@@ -56,14 +60,28 @@ json_option: Callable[[Any], Any] = click.option("--json", "as_json", is_flag=Tr
 INTERRUPTED = 130
 
 
+def echo(*lines: str, err: bool = False) -> None:
+    """Print each argument as exactly one line. Commands print through this, since text may come from any client."""
+    click.echo("\n".join(map(escape, lines)), err=err)
+
+
+def body_fields(body: bytes) -> dict[str, str]:
+    """A message body for JSON: `body` as text, and `body_base64` if the bytes are not valid UTF-8."""
+    try:
+        return {"body": body.decode()}
+    except UnicodeDecodeError:
+        return {"body_base64": b64encode(body).decode(), "body": body.decode("utf-8", "backslashreplace")}
+
+
 def print_json(value: object) -> None:
     """One JSON document on standard output."""
-    click.echo(json.dumps(value, indent=2 if sys.stdout.isatty() else None, ensure_ascii=False))
+    click.echo(safe_json(value, indent=2 if sys.stdout.isatty() else None))
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str = "") -> None:
     """Columns on standard output; numbers are right-aligned."""
-    cells = [["" if cell is None else str(cell) for cell in row] for row in rows]
+    cells = [["" if cell is None else escape(str(cell)) for cell in row] for row in rows]
+    title = escape(title)
     numeric = [bool(cells) and all(_is_number(row[at]) for row in cells) for at in range(len(columns))]
     widths = [max(len(row[at]) for row in [list(columns), *cells]) for at in range(len(columns))]
     if sys.stdout.isatty():
@@ -92,9 +110,9 @@ def progress(what: str, total: int | None = None, *, shown: bool = True) -> Iter
     from rich.console import Console
     from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeElapsedColumn
 
-    columns = (TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeElapsedColumn())
+    columns = (TextColumn("{task.description}", markup=False), BarColumn(), TaskProgressColumn(), TimeElapsedColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
-        task = bar.add_task(what, total=total)
+        task = bar.add_task(escape(what), total=total)
 
         def advance(moved: int) -> None:
             bar.advance(task, moved)
@@ -145,7 +163,7 @@ def _is_number(text: str) -> bool:
 
 def fail(message: str, status: int = 1) -> NoReturn:
     """Print one line on standard error and end the command."""
-    click.echo(f"trimq: {message}", err=True)
+    echo(f"trimq: {message}", err=True)
     sys.exit(status)
 
 

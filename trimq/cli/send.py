@@ -25,6 +25,7 @@ import trio
 import trimq
 from trimq.cli.output import (
     INTERRUPTED,
+    echo,
     fail,
     json_option,
     namesrv_option,
@@ -91,7 +92,7 @@ def command(
             fail(f"--encoding {encoding}: Python knows no such encoding; gbk, shift_jis and cp1252 are some", 2)
     own = read_properties(properties, "--property")
     if not bodies and sys.stdin.isatty():
-        click.echo("one message a line, Ctrl-D ends", err=True)
+        echo("one message a line, Ctrl-D ends", err=True)
     if not bodies and count > 1:
         fail("--count needs a BODY: standard input can be read only once", 2)
     fields: dict[str, Any] = {"tag": tag, "keys": keys, "order_key": order_key, "priority": priority, "properties": own}
@@ -139,9 +140,9 @@ async def _send(
         print_json({"topic": topic, "stored": tally.stored, "seconds": round(took, 3)})
     else:
         left_out = f"; {tally.blank} blank lines left out" if tally.blank else ""
-        click.echo(f"{tally.stored} messages stored in {topic} within {took:.2f} s{left_out}")
+        echo(f"{tally.stored} messages stored in {topic} within {took:.2f} s{left_out}")
     if tally.foreign and not encoding:
-        click.echo(
+        echo(
             f"trimq: line {tally.foreign} is not UTF-8; such lines are sent as they are (--encoding converts them)",
             err=True,
         )
@@ -175,7 +176,7 @@ def show_receipts(receipts: Sequence[trimq.Receipt], as_json: bool) -> None:
         return
     for receipt in receipts:
         queue = receipt.queue
-        click.echo(f"stored {receipt.id} in {queue.topic}, {queue.group} queue {queue.id}, offset {receipt.offset}")
+        echo(f"stored {receipt.id} in {queue.topic}, {queue.group} queue {queue.id}, offset {receipt.offset}")
 
 
 @dataclass(slots=True)

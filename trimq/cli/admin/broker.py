@@ -25,7 +25,7 @@ from trimq.cli.admin.session import (
     replicas,
     tell_each,
 )
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async
 from trimq.errors import BrokerError, TrimqError
 from trimq.wire.body.route import BrokerData, KVTable
 from trimq.wire.body.stats import EpochEntryCache, HARuntimeInfo
@@ -116,7 +116,7 @@ async def _tables(
             print_json([{"broker": r.broker, "id": r.id, "address": r.address, "values": t} for r, t in answers])
     else:
         for replica, table in answers:
-            click.echo(f"{replica.broker} {'' if replica.id is None else replica.id} ({replica.address})")
+            echo(f"{replica.broker} {'' if replica.id is None else replica.id} ({replica.address})")
             print_table(["key", "value"], table.items())
     if failures := [str(table) for table in told if isinstance(table, TrimqError)]:
         fail("; ".join(failures))
@@ -184,7 +184,7 @@ def ha_status(namesrv: str, cluster: str | None, broker: str | None, as_json: bo
             return
         for name, found in told.items():
             role = "leads" if found["leads"] else "follows"
-            click.echo(f"{name} ({asked[name]}) {role}; its log ends at {found['end']}")
+            echo(f"{name} ({asked[name]}) {role}; its log ends at {found['end']}")
             if found["replicas"]:
                 print_table(list(found["replicas"][0]), [list(row.values()) for row in found["replicas"]])
 
@@ -329,10 +329,10 @@ async def _clusters(namesrv: str, cluster: str | None, as_json: bool) -> None:
     if as_json:
         print_json([asdict(row) for row in rows])
     elif not rows:
-        click.echo("no brokers are registered", err=True)
+        echo("no brokers are registered", err=True)
     else:
         for name in sorted({row.cluster for row in rows}):
-            click.echo(name)
+            echo(name)
             print_table(
                 ["broker", "id", "address", "node", "role", "term", "last", "commit", "dispatched"],
                 [

@@ -5,7 +5,6 @@ Nothing is acknowledged, and no consumer group moves: `trimq consume` is for tha
 
 from __future__ import annotations
 
-import json
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, aclosing
 from dataclasses import asdict, dataclass
@@ -16,8 +15,19 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from trimq.cli.admin.session import leaders, open_session, require_all
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, read_time, run_async
+from trimq.cli.output import (
+    body_fields,
+    echo,
+    fail,
+    json_option,
+    namesrv_option,
+    print_json,
+    print_table,
+    read_time,
+    run_async,
+)
 from trimq.errors import NoRoute
+from trimq.escape import safe_json
 
 if TYPE_CHECKING:
     import trimq
@@ -139,16 +149,17 @@ async def _print(namesrv: str, wanted: Wanted, with_body: bool, as_json: bool) -
                 shown = fields(message)
                 if not with_body:
                     del shown["body"]
-                click.echo(("," if found else "[") + json.dumps(shown, ensure_ascii=False))
+                    shown.pop("body_base64", None)
+                echo(("," if found else "[") + safe_json(shown))
             else:
                 tag = f" [{message.tag}]" if message.tag else ""
                 text = f" {message.body.decode('utf-8', 'backslashreplace')}" if with_body else ""
-                click.echo(f"{message.queue.group}:{message.queue.id}@{message.offset} {message.id}{tag}{text}")
+                echo(f"{message.queue.group}:{message.queue.id}@{message.offset} {message.id}{tag}{text}")
             found += 1
             if found == wanted.count:
                 break
     if as_json:
-        click.echo("]" if found else "[]")
+        echo("]" if found else "[]")
     if wanted.broker is None and found != wanted.count:
         await require_all(namesrv, topic=wanted.topic)
 
@@ -235,7 +246,7 @@ def index(
             print_json({"min": told.minQueueIndex, "max": told.maxQueueIndex, "units": units})
             return
         print_table(names, rows)
-        click.echo(f"the queue holds offsets from {told.minQueueIndex} to before {told.maxQueueIndex}")
+        echo(f"the queue holds offsets from {told.minQueueIndex} to before {told.maxQueueIndex}")
 
     run_async(run)
 
@@ -363,7 +374,7 @@ def fields(found: trimq.Received) -> dict[str, Any]:  # Any: what JSON holds
         "born_host": found.born_host,
         "stored": stamp(found.stored_ms),
         "properties": dict(found.all_properties),
-        "body": found.body.decode("utf-8", "backslashreplace"),
+        **body_fields(found.body),
     }
 
 

@@ -12,7 +12,7 @@ import click
 from trimq.cli.admin.consumer import connected
 from trimq.cli.admin.session import Session, broker_option, cluster_option, in_parallel, leaders, open_session
 from trimq.cli.admin.topic import known_route
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async, utc
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async, utc
 from trimq.errors import NoRoute, TrimqError
 from trimq.message.names import retry_topic
 from trimq.wire.body.running import ConsumerRunningInfo
@@ -56,11 +56,11 @@ async def _consumers(namesrv: str, group: str, broker: str | None, as_json: bool
         )
         return
     _show(members)
-    click.echo()
+    echo()
     print_table(["topic", "expression"], [[topic, each.subString] for topic, each in subscriptions.items()])
-    click.echo(f"\n{newest.consumeType}, {newest.messageModel}, {newest.consumeFromWhere}")
+    echo("", f"{newest.consumeType}, {newest.messageModel}, {newest.consumeFromWhere}")
     for warning in warnings:
-        click.echo(f"warning: {group}: {warning}", err=True)
+        echo(f"warning: {group}: {warning}", err=True)
 
 
 @click.command("producerConnection")
@@ -192,7 +192,7 @@ async def _status(
     if silent := sorted(infos.keys() - running.keys()):
         fail(f"the state of {', '.join(silent)} is unknown: {infos[silent[0]]}")
     if not as_json and client is None:
-        click.echo(f"{len(members)} members, which subscribe alike")
+        echo(f"{len(members)} members, which subscribe alike")
 
 
 def _member(member: str, info: ConsumerRunningInfo | TrimqError) -> dict[str, object]:
@@ -223,10 +223,10 @@ def _member(member: str, info: ConsumerRunningInfo | TrimqError) -> dict[str, ob
 
 def _show_status(member: str, info: ConsumerRunningInfo | TrimqError, each_queue: bool) -> None:
     if isinstance(info, TrimqError):
-        click.echo(f"{member}: {info}\n")
+        echo(f"{member}: {info}", "")
         return
     held = sum(queue.cachedMsgCount for queue in info.queues.values())
-    click.echo(f"{member} has {len(info.queues)} queues and holds {held} messages")
+    echo(f"{member} has {len(info.queues)} queues and holds {held} messages")
     if each_queue:
         rows = [
             [mq.topic, mq.brokerName, mq.queueId, q.commitOffset, q.cachedMsgCount, utc(q.lastConsumeTimestamp)]
@@ -242,8 +242,8 @@ def _show_status(member: str, info: ConsumerRunningInfo | TrimqError, each_queue
     if rates:
         print_table(["topic", "done/s", "failed/s", "ms each"], rows=rates)
     if info.stacks:
-        click.echo(info.stacks)
-    click.echo()
+        echo(*info.stacks.split("\n"))
+    echo()
 
 
 def _unique(members: Iterable[Connection]) -> list[Connection]:

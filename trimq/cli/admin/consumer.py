@@ -31,6 +31,7 @@ from trimq.cli.admin.session import (
 )
 from trimq.cli.admin.topic import known_route, queue_offsets, readers_of
 from trimq.cli.output import (
+    echo,
     fail,
     json_option,
     namesrv_option,
@@ -173,7 +174,7 @@ async def _one(namesrv: str, group: str, topic: str | None, as_json: bool) -> No
         ["topic", "broker", "queue", "end", "offset", "behind", "last consumed (UTC)"],
         [[g.topic, g.broker, g.queue, g.broker_offset, g.consumer_offset, g.behind, g.last_time] for g in lags],
     )
-    click.echo(f"{group} is {behind} messages behind")
+    echo(f"{group} is {behind} messages behind")
 
 
 async def _all(namesrv: str, topic: str | None, as_json: bool) -> None:
@@ -188,7 +189,7 @@ async def _all(namesrv: str, topic: str | None, as_json: bool) -> None:
     )
     for row in rows:
         for warning in row.warnings:
-            click.echo(f"warning: {row.group}: {warning}", err=True)
+            echo(f"warning: {row.group}: {warning}", err=True)
 
 
 async def _visible_summaries(session: Session, topic: str | None) -> list[Summary]:
@@ -198,7 +199,7 @@ async def _visible_summaries(session: Session, topic: str | None) -> list[Summar
     if reason := await session.look_refusal(next(iter(at.values()))):
         if not rows:
             raise Denied(f"no consumer group is visible: {reason}", advice="")
-        click.echo("warning: only consumer groups that this account has rights for are listed", err=True)
+        echo("warning: only consumer groups that this account has rights for are listed", err=True)
     return rows
 
 
@@ -530,7 +531,7 @@ def clone(source: str, destination: str, topic: str, namesrv: str, as_json: bool
         if as_json:
             print_json({"source": source, "destination": destination, "topic": topic or None})
         else:
-            click.echo(f"{destination} stands where {source} stands")
+            echo(f"{destination} stands where {source} stands")
 
     run_async(run)
 
@@ -671,7 +672,7 @@ def cut_delete(namesrv: str, name: str, as_json: bool) -> None:
     if as_json:
         print_json({"name": name, "deleted": True})
     else:
-        click.echo(f"{name}: deleted")
+        echo(f"{name}: deleted")
 
 
 def _show_cuts(cuts: Sequence[Cut], as_json: bool) -> None:
@@ -805,4 +806,4 @@ async def _consume_stats(namesrv: str, cluster: str | None, broker: str | None, 
         ["group", "topic", "broker", "queue", "behind", "last consumed (UTC)"],
         [[group, lag.topic, lag.broker, lag.queue, lag.behind, lag.last_time] for group, lag in late],
     )
-    click.echo(f"{sum(lag.behind for _, lag in late)} messages behind in all")
+    echo(f"{sum(lag.behind for _, lag in late)} messages behind in all")

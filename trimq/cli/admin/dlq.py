@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from trimq.cli.output import (
+    body_fields,
+    echo,
     fail,
     json_option,
     namesrv_option,
@@ -89,13 +91,20 @@ async def _show(namesrv: str, group: str, wanted: str, as_json: bool) -> None:
     async with connect(namesrv) as mq, mq.admin.dead_letters(group) as letters:
         (letter,) = await _find(letters, [wanted])
     if as_json:
-        print_json({**_plain(letter), "body": _text(letter.body), "properties": dict(letter.properties)})
+        print_json(
+            {
+                **_plain(letter),
+                **body_fields(letter.body),
+                "body": _text(letter.body),
+                "properties": dict(letter.properties),
+            }
+        )
         return
     for name, value in _plain(letter).items():
-        click.echo(f"{name}: {value}")
+        echo(f"{name}: {value}")
     for name, value in sorted(letter.properties.items()):
-        click.echo(f"  {name} = {value}")
-    click.echo(_text(letter.body))
+        echo(f"  {name} = {value}")
+    echo(_text(letter.body))
 
 
 @dlq.command("redrive")
@@ -174,11 +183,11 @@ async def _redrive(
                         if place
                         else f"failed: {error['error']}"
                     )
-                    click.echo(f"{done.letter.id}: {what}")
+                    echo(f"{done.letter.id}: {what}")
     if as_json:
         print_json(results)
     elif not results:
-        click.echo(f"{group} has no dead letter that was not redriven")
+        echo(f"{group} has no dead letter that was not redriven")
     failed = sum(not result["ok"] for result in results)
     if failed:
         fail(f"{failed} of {len(results)} dead letters were not sent")

@@ -24,7 +24,7 @@ from msgspec import structs
 
 from trimq.cli import Entry, LazyGroup
 from trimq.cli.admin.session import Session, all_groups, in_parallel, open_session
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, progress, run_async
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, progress, run_async
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError
 from trimq.typed_values import name_servers
 from trimq.wire.body.group import GroupStatus, ReplicaStatus
@@ -244,7 +244,7 @@ async def _create(namesrv: str, group: str, hosts: tuple[str, ...], preferred: s
         print_json({"group": group, "replicas": made})
         return
     for node, addr in made.items():
-        click.echo(f"{group}: {node} at {addr}")
+        echo(f"{group}: {node} at {addr}")
 
 
 async def create_group(session: Session, group: str, hosts: tuple[str, ...], preferred: str = "") -> dict[str, str]:
@@ -285,7 +285,7 @@ async def _transfer(namesrv: str, group: str, node: str, as_json: bool) -> None:
     if as_json:
         print_json({"group": group, "to": node or None})
         return
-    click.echo(f"{group}: leadership handed over" + (f" to {node}" if node else ""))
+    echo(f"{group}: leadership handed over" + (f" to {node}" if node else ""))
 
 
 @dataclass(frozen=True, slots=True)
@@ -341,7 +341,7 @@ def _print_rows(rows: list[Row]) -> None:
     )
     for r in rows:
         if r.detail:
-            click.echo(f"{r.group} {r.node}: {r.detail}")
+            echo(f"{r.group} {r.node}: {r.detail}")
 
 
 def _rows(view: GroupView) -> list[Row]:
@@ -474,7 +474,7 @@ def print_members(view: GroupView, members: dict[str, str], as_json: bool) -> No
         print_json({"group": view.name, **{key: value.split(",") if value else [] for key, value in members.items()}})
         return
     learners = f", learners {members['learners']}" if members["learners"] else ""
-    click.echo(f"{view.name}: voters {members['voters']}{learners}")
+    echo(f"{view.name}: voters {members['voters']}{learners}")
 
 
 @click.command("set-strategy")
@@ -496,7 +496,7 @@ async def _set_strategy(namesrv: str, header: SetStrategyHeader, as_json: bool) 
     if as_json:
         print_json({"group": header.group, "strategy": header.strategy})
         return
-    click.echo(f"{header.group}: strategy {header.strategy}")
+    echo(f"{header.group}: strategy {header.strategy}")
 
 
 @click.command("promote")
@@ -518,9 +518,9 @@ async def _promote(namesrv: str, header: PromoteMasterHeader, as_json: bool) -> 
     if as_json:
         print_json({"group": header.group, "master": header.node, "may_lose": may_lose})
         return
-    click.echo(f"{header.group}: {header.node} is master")
+    echo(f"{header.group}: {header.node} is master")
     if may_lose:
-        click.echo(f"what may be lost: {may_lose}")
+        echo(f"what may be lost: {may_lose}")
 
 
 def _address_of(view: GroupView, node: str) -> str:
@@ -558,8 +558,8 @@ async def _trust(namesrv: str, header: TrustLogHeader, address: str, as_json: bo
     if as_json:
         print_json({"group": header.group, "trusted": header.node, "may_lose": may_lose})
         return
-    click.echo(f"{header.group}: the loss is accepted, {header.node} takes part again")
-    click.echo(f"what may be lost: {may_lose}")
+    echo(f"{header.group}: the loss is accepted, {header.node} takes part again")
+    echo(f"what may be lost: {may_lose}")
 
 
 command = LazyGroup(

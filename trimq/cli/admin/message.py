@@ -16,6 +16,7 @@ import click
 
 from trimq.cli.admin.browse import fields, known_queue, stamp
 from trimq.cli.output import (
+    echo,
     fail,
     json_option,
     namesrv_option,
@@ -175,7 +176,7 @@ async def _consume(namesrv: str, id: str, topic: str, group: str, client: str, a
     if as_json:
         print_json({"result": result.consumeResult, "ms": result.spentTimeMills, "remark": result.remark})
     else:
-        click.echo(f"{result.consumeResult} after {result.spentTimeMills} ms {result.remark or ''}".rstrip())
+        echo(f"{result.consumeResult} after {result.spentTimeMills} ms {result.remark or ''}".rstrip())
     if result.consumeResult not in ("CR_SUCCESS", "CR_COMMIT"):
         fail(f"{client} did not process the message: {result.consumeResult}")
 
@@ -228,7 +229,7 @@ def _query(namesrv: str, id: str, topic: str, group: str | None, client: str | N
             print_json({**fields(found), "tracks": _plain(tracks)})
         else:
             _print(found)
-            click.echo()
+            echo()
             _print_tracks(tracks)
         _require_known([each for each in tracks if each.detail != UNTRACKABLE])
 
@@ -407,7 +408,7 @@ async def _cancel(namesrv: str, topic: str, ids: tuple[str, ...], as_json: bool)
         print_json(results)
     else:
         for result in results:
-            click.echo(f"{result['id']}: {'cancelled' if result['cancelled'] else 'does not wait (any more)'}")
+            echo(f"{result['id']}: {'cancelled' if result['cancelled'] else 'does not wait (any more)'}")
     missed = sum(not result["cancelled"] for result in results)
     if missed:
         fail(f"{missed} of {len(results)} messages did not wait any more")
@@ -457,7 +458,7 @@ def schedule_cancel(namesrv: str, topic: str, name: str, as_json: bool) -> None:
     if as_json:
         print_json({"name": name, "cancelled": True})
     else:
-        click.echo(f"{name}: cancelled")
+        echo(f"{name}: cancelled")
 
 
 def _print_schedules(found: Sequence[Schedule], as_json: bool) -> None:

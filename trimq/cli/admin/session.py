@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import click
 import trio
 
-from trimq.cli.output import fail, print_json
+from trimq.cli.output import echo, fail, print_json
 from trimq.errors import BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.remoting.address_page import fetch_addresses, is_page
 from trimq.remoting.client import SCHEMES, RemotingClient, login_of, open_remoting_client
@@ -249,9 +249,9 @@ class Replica:
     address: str
 
 
-def ask_before_deleting(what: str) -> None:
+def ask_before_deleting(*what: str) -> None:
     """Say what goes, and end the command unless the answer is yes."""
-    click.echo(what, err=True)
+    echo(*what, err=True)
     try:
         wanted = click.confirm("Delete it?", err=True)
     except click.Abort:  # nobody is there to answer
@@ -330,7 +330,7 @@ async def tell_each(
             told = "; ".join([done, *(f"{key}: {before} -> {now}" for key, (before, now) in result.items())])
         outcome.append(row)
         if not as_json:
-            click.echo(f"{subject} on {name if name == address else f'{name} ({address})'}: {told}")
+            echo(f"{subject} on {name if name == address else f'{name} ({address})'}: {told}")
     if as_json:
         print_json(outcome)
     if failed := sum(not row["ok"] for row in outcome):

@@ -15,7 +15,7 @@ import trio
 
 from trimq.cli.admin.session import Session, cluster_option, leader_of, open_session
 from trimq.cli.admin.topic import queue_offsets
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, group_is_down
 from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
@@ -404,9 +404,9 @@ async def _carry_out(placement: Placement, wanted: Mapping[int, str], yes: bool,
     )
     new, moves = len(wanted) - len(homes), sum(wanted[queue] != home for queue, home in homes.items())
     if yes:
-        click.echo(f"{new} created, {moves} moved, in {trio.current_time() - began:.2f} s")
+        echo(f"{new} created, {moves} moved, in {trio.current_time() - began:.2f} s")
     else:
-        click.echo(f"{new} to create, {moves} to move" + (": --yes does it" if new or moves else ""))
+        echo(f"{new} to create, {moves} to move" + (": --yes does it" if new or moves else ""))
 
 
 @click.command("drain")
@@ -428,7 +428,7 @@ def drain(namesrv: str, group: str, to: Sequence[str], wait: float, yes: bool, a
         nonlocal told_at
         if trio.current_time() - told_at >= 10:
             told_at = trio.current_time()
-            click.echo(f"waiting: {'; '.join(left)}", err=True)
+            echo(f"waiting: {'; '.join(left)}", err=True)
 
     async def run() -> None:
         began = trio.current_time()
@@ -436,14 +436,14 @@ def drain(namesrv: str, group: str, to: Sequence[str], wait: float, yes: bool, a
             work = await Drain.of(session, group, to)
             steps = await work.close(preview=not yes)
             for step in () if as_json else steps:
-                click.echo(step)
+                echo(step)
             left = await (work.finish(wait, tell) if yes else work.left())
         if as_json:
             print_json({"group": group, "steps": steps, "left": left, "drained": yes and not left})
         elif not yes:
-            click.echo("\n".join([*(f"left now: {each}" for each in left), "nothing was changed: --yes does it"]))
+            echo(*[*(f"left now: {each}" for each in left), "nothing was changed: --yes does it"])
         elif not left:
-            click.echo(f"{group} is drained after {trio.current_time() - began:.1f} s: it can be stopped or removed")
+            echo(f"{group} is drained after {trio.current_time() - began:.1f} s: it can be stopped or removed")
         if yes and left:
             fail(f"{group} is not drained, keep it running: {'; '.join(left)}")
 
@@ -472,6 +472,6 @@ def remove(namesrv: str, group: str, force: bool, yes: bool, as_json: bool) -> N
         if as_json:
             print_json({"group": group, "replicas": stays, "removed": yes})
         else:
-            click.echo("\n".join([*stays, f"{group} is removed" if yes else "nothing was changed: --yes does it"]))
+            echo(*[*stays, f"{group} is removed" if yes else "nothing was changed: --yes does it"])
 
     run_async(run)

@@ -25,7 +25,7 @@ from trimq.cli.admin.session import (
     tell_each,
     yes_option,
 )
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, read_time, run_async, utc
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, read_time, run_async, utc
 from trimq.errors import NoRoute, TrimqError
 from trimq.message.names import LOGICAL_GROUP, check_topic, is_derived, is_reserved, is_system_topic
 from trimq.wire.body.base import decode_body
@@ -345,7 +345,7 @@ def purge_topic(
             holding = await _holders(session, topic, cluster, broker)
             if not yes:
                 which = "All that it holds" if before_ms is None else f"What was stored before {utc(before_ms)} UTC"
-                ask_before_deleting(f"{await _at_stake(session, topic, holding)}\n{which} goes, read or not.")
+                ask_before_deleting(await _at_stake(session, topic, holding), f"{which} goes, read or not.")
 
             async def purge(address: str) -> str:
                 answer = await session.ask(address, RequestCode.PURGE_TOPIC, header.to_ext())
@@ -479,7 +479,7 @@ async def _topic_status(namesrv: str, topic: str, cluster: str | None, as_json: 
         print_json([dict(zip(("broker", "queue", "min", "max", "last_update"), row, strict=True)) for row in rows])
         return
     print_table(["broker", "queue", "min offset", "max offset", "last message (UTC)"], rows)
-    click.echo(f"{topic} holds {sum(each.maxOffset - each.minOffset for _, each in queues)} messages")
+    echo(f"{topic} holds {sum(each.maxOffset - each.minOffset for _, each in queues)} messages")
 
 
 @click.command("topicClusterList")
@@ -495,6 +495,6 @@ def topic_clusters(namesrv: str, topic: str, as_json: bool) -> None:
         if as_json:
             print_json(clusters)
         else:
-            click.echo("\n".join(clusters))
+            echo(*clusters)
 
     run_async(run)

@@ -14,6 +14,10 @@ export function h(name, props, ...kids) {
 
 const flat = (kids) => kids.flat(Infinity).filter((kid) => kid !== null && kid !== undefined && typeof kid !== 'boolean');
 
+// Control and bidirectional characters are shown as escape sequences: they could hide or reorder the text around them.
+const INVISIBLE = /[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060\u2066-\u2069\ufeff]/g;
+const visible = (text) => String(text).replace(INVISIBLE, (each) => `\\u${each.charCodeAt(0).toString(16).padStart(4, '0')}`);
+
 // Make the children of an element what is described.
 export function draw(parent, ...kids) {
   const keyed = new Map();
@@ -25,7 +29,7 @@ export function draw(parent, ...kids) {
   let at = parent.firstChild;
   for (const kid of flat(kids)) {
     if (typeof kid !== 'object') {
-      const text = String(kid);
+      const text = visible(kid);
       if (at?.nodeType === Node.TEXT_NODE) {
         if (at.data !== text) at.data = text;
         at = at.nextSibling;
@@ -69,5 +73,5 @@ function put(node, name, value) {
   if (name.startsWith('on')) node[name] = value;
   else if (PROPERTIES.has(name)) node[name] = value ?? (name === 'value' ? '' : false);
   else if (value === null || value === undefined || value === false) node.removeAttribute(name);
-  else node.setAttribute(name, value === true ? '' : value);
+  else node.setAttribute(name, value === true ? '' : name === 'title' ? visible(value) : value);
 }
