@@ -1,6 +1,7 @@
 """A replica's status over HTTP: `/livez`, `/readyz` (with the reason), `/health` (JSON), `/metrics` (Prometheus text).
 
 Where accounts are on, `/health` and `/metrics` ask for one that may look at the cluster, by user and secret (Basic).
+Where TLS is enforced, only `/livez` and `/readyz` are served in plain text.
 
 HTTP/1.1 by h11, one request per connection, read by a small task each; nothing here touches the hot path. Bounded: a
 request head of 16 KiB, 5 s, and 64 connections at once.
@@ -96,7 +97,9 @@ class StatusPage:
     async def _answer(self, stream: Stream) -> None:
         connection = h11.Connection(h11.SERVER, max_incomplete_event_size=HEAD_MAX_BYTES)
         head = await stream.receive_some(4096)
+        needs_tls = self._tls is not None and self._tls.required
         if self._tls is not None and sniff(head) is FirstBytes.TLS:
+            needs_tls = False
             stream = await self._tls.open(stream, head)
             head = await stream.receive_some(4096)
         connection.receive_data(head)
@@ -108,6 +111,8 @@ class StatusPage:
         page = self._pages.get(path)
         if event.method not in (b"GET", b"HEAD"):
             status, kind, body = 405, "text/plain", b"only GET is served here\n"
+        elif needs_tls and path not in OPEN_PAGES:
+            status, kind, body = 403, "text/plain", b"TLS is required here: use https://\n"
         elif page is None:
             listed = " ".join(sorted(self._pages)).encode()
             status, kind, body = 404, "text/plain", b"pages: " + listed + b"\n"

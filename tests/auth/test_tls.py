@@ -146,6 +146,27 @@ async def test_a_gateway_speaks_tls_as_well(files: Path) -> None:
             await asked(f"ws://{host}:{int(port) + PORT_OFFSET}", None)
 
 
+async def test_enforced_tls_leaves_only_the_probes_in_plain_text(files: Path) -> None:
+    tls = ServerTls(f"{files}/127.0.0.1.pem", f"{files}/127.0.0.1.key", required=True)
+    paths = ("/livez", "/readyz", "/health", "/metrics")
+    page = StatusPage(dict.fromkeys(paths, alive), Access({}), tls)
+
+    async def status(path: str, encrypted: bool) -> int:
+        stream = await TrioNetwork().connect("127.0.0.1", port)
+        if encrypted:
+            stream = await open_tls(stream, client_context(f"{files}/ca.pem"), "127.0.0.1")
+        await stream.send_all(f"GET {path} HTTP/1.1\r\nHost: b\r\n\r\n".encode())
+        response = await stream.receive_some(1000)
+        await stream.aclose()
+        return int(response.split()[1])
+
+    async with trio.open_nursery() as nursery:
+        port = await nursery.start(partial(page.serve, TrioNetwork(), "127.0.0.1", 0))
+        assert [await status(path, False) for path in paths] == [200, 200, 403, 403]
+        assert [await status(path, True) for path in paths] == [200] * 4
+        nursery.cancel_scope.cancel()
+
+
 async def test_pages_speak_tls_as_well(files: Path, tmp_path: Path) -> None:
     tls = ServerTls(f"{files}/127.0.0.1.pem", f"{files}/127.0.0.1.key")
     page = StatusPage({"/livez": alive}, Access({}), tls)

@@ -125,6 +125,18 @@ async def test_pages_of_others_end_at_the_handshake(broker, origin):
             assert not page.hello["login"]
 
 
+async def test_a_tls_cluster_takes_no_plain_text_login_from_another_machine(broker, monkeypatch):
+    upgrade = (
+        b"GET /live HTTP/1.1\r\nHost: mq.example\r\nOrigin: http://mq.example\r\nConnection: Upgrade\r\n"
+        b"Upgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\r\n"
+    )
+    async with console(broker.namesrv, origins=["http://mq.example"]) as port:
+        monkeypatch.setenv("TRIMQ_CA", "ca.pem")
+        answer = await ask(port, upgrade)
+        assert answer.startswith(b"HTTP/1.1 403")
+        assert b"the cluster uses TLS" in answer
+
+
 async def test_a_page_of_a_named_origin_comes_from_elsewhere_and_needs_an_account(broker):
     async with (
         console(broker.namesrv, origins=["https://mq.example"]) as port,

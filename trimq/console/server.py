@@ -21,6 +21,7 @@ from __future__ import annotations
 import hashlib
 import ipaddress
 import logging
+import os
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -335,6 +336,9 @@ class _Console:
         origin, host = headers.get("origin"), headers.get("host", "")
         if not origin_allowed(origin, host, self._origins):
             return f"the origin {origin} is not allowed here: name it with --origin"
+        plain = not (origin or "").startswith("https://") and not _is_loopback(_host(host))
+        if plain and os.environ.get("TRIMQ_CA"):
+            return "the cluster uses TLS, so logins from other machines need it too: put a proxy with TLS in front"
         return ""
 
     async def _talk(self, stream: trio.SocketStream, head: bytes, headers: Mapping[str, str]) -> None:
