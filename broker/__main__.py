@@ -7,12 +7,14 @@ says why), 2 for wrong usage. This module alone reads the environment, the host'
 from __future__ import annotations
 
 import argparse
+import ipaddress
 import logging
 import os
 import random
 import signal
 import socket
 import sys
+import time
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
@@ -23,6 +25,7 @@ import trio
 from broker.config import BrokerConfig, ConfigError, Loaded, load_config
 from broker.log.sends import make_run
 from broker.process import Broker, Env, StartError, open_broker, quiet_collector
+from broker.replication.readiness import why_not_ready
 from broker.store.dispatch import COMPILED
 from broker.store.fs import open_file_system
 from trimq.errors import first_cause
@@ -53,16 +56,32 @@ def _defaults() -> dict[str, str]:
     return found
 
 
-def _own_address(towards: str) -> str:
-    """The address by which this host reaches `host:port`; loopback when that cannot be found out."""
-    host, _, port = towards.rpartition(":")
+def _address_towards(target: str) -> str | None:
+    """The address by which this host reaches `host:port`; None if its name does not resolve or there is no route."""
+    host, _, port = target.rpartition(":")
     try:
         family, kind, _, _, address = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind) as probe:
             probe.connect(address)  # sends nothing: the kernel only picks a route
             return str(probe.getsockname()[0])
     except (OSError, ValueError):
-        return "127.0.0.1"
+        return None
+
+
+def _own_address(namesrv: Sequence[str]) -> str:
+    """The address to advertise. Waits until a name server's name resolves, since a wrong guess would last for good."""
+    if not namesrv:  # nobody is told, so a host without a network may use loopback
+        return _address_towards("192.0.2.1:9") or "127.0.0.1"
+    attempts = 0
+    while not (found := [address for target in namesrv if (address := _address_towards(target))]):
+        if attempts % 30 == 0:
+            log.warning(
+                "waiting for a name server's address to resolve; brokerIP1 lets the broker start without",
+                extra={"namesrv": ";".join(namesrv)},
+            )
+        attempts += 1
+        time.sleep(1)
+    return min(found, key=lambda address: ipaddress.ip_address(address).is_loopback)
 
 
 def boot_id() -> str:
@@ -81,7 +100,7 @@ def _load(arguments: argparse.Namespace) -> list[Loaded]:
         if arguments.namesrv is not None:
             config = replace(config, namesrv=address_list().parse("--namesrv", arguments.namesrv))
         if not config.broker_ip and config.listens_everywhere:
-            config = replace(config, broker_ip=_own_address(config.namesrv[0] if config.namesrv else "192.0.2.1:9"))
+            config = replace(config, broker_ip=_own_address(config.namesrv))
         for notice in one.notices:
             log.warning("configuration: %s", notice, extra={"file": str(path)})
         loaded.append(replace(one, config=config))
@@ -117,6 +136,7 @@ async def _run(loaded: Sequence[Loaded], seed: str, surround: Surround) -> None:
             quiet_collector()  # the modules now, while no peer waits for this node; what the stores load, below
             async with open_broker(configs, env) as broker:
                 quiet_collector()
+                await _wait_until_ready(broker)
                 _say_ready(broker)
                 await trio.sleep_forever()
 
@@ -128,6 +148,20 @@ def warn_without_compiled_loops() -> None:
             "the compiled loops are missing, so each message takes more processor time: install a C compiler and the"
             " headers of Python (python3-dev), then trimq once more, with pip install --force-reinstall --no-cache-dir"
         )
+
+
+async def _wait_until_ready(broker: Broker) -> None:
+    """Wait for what `/readyz` reports, in every replica, and log the reasons every 10 s meanwhile."""
+    log_at = trio.current_time() + 2
+    while reasons := [
+        f"{replica.config.broker_name}: {reason}"
+        for replica in broker.replicas
+        if (reason := why_not_ready(replica.replicator.status(), replica.parts.store.log.last.end))
+    ]:
+        if trio.current_time() >= log_at:
+            log.info("not ready yet", extra={"reason": "; ".join(reasons)})
+            log_at = trio.current_time() + 10
+        await trio.sleep(0.05)
 
 
 def _say_ready(broker: Broker) -> None:

@@ -300,6 +300,8 @@ class ReplicaStatus:
     """Its place among the preferred leaders by its own configuration; -1: it has none."""
     history: tuple[PastRole, ...] = ()
     """Its last role events, oldest first."""
+    leader_commit: int = 0
+    """The commit index that a leader last announced to this replica."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -456,6 +456,7 @@ def replica_status(
         peer_address=group.settings.own.address if group is not None else "",
         rank=group.settings.own.rank if group is not None else -1,
         history=history,
+        leader_commit=core.leader_commit if core is not None else 0,
     )
 
 

@@ -26,6 +26,7 @@ from broker.auth.access import Access
 from broker.features.admin.broker import Parts, group_status
 from broker.histogram import Timings
 from broker.replication.base import Replicator
+from broker.replication.readiness import CAUGHT_UP_BYTES, why_not_ready
 from broker.server.metrics import LABELLED_MAX, Family, counted, gauge, histogram, text_lines
 from trimq.env import BROKEN, Network, Stream, TaskStatus
 from trimq.remoting.strangers import FirstBytes, sniff
@@ -39,8 +40,6 @@ log = logging.getLogger(__name__)
 REQUEST_S = 5.0
 HEAD_MAX_BYTES = 16 << 10
 CONNECTIONS_MAX = 64
-CAUGHT_UP_BYTES = 16 << 20
-"""A replica that lacks no more counts as one that would take over."""
 
 Query = Mapping[str, str]
 Page = Callable[[Query], Awaitable[tuple[int, str, bytes]]]
@@ -171,8 +170,8 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
 
     async def ready(_: Query) -> tuple[int, str, bytes]:
         status = replicator.status()
-        serving = status.ready or bool(status.leader.addr)
-        reason = status.detail or ("" if serving else "no leader is known")
+        problem = why_not_ready(status, parts.store.log.last.end)
+        serving, reason = not problem, problem or status.detail
         return json_page(200 if serving else 503, {"ready": serving, "role": status.role.value, "reason": reason})
 
     async def written(families: Sequence[Family]) -> tuple[int, str, bytes]:

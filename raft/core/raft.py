@@ -194,6 +194,8 @@ class RaftCore:
         # Following.
         self._verified = 0
         """The last index that the leader of this term has verified here (S9)."""
+        self.leader_commit = 0
+        """The commit index that a leader last announced. For status only: no decision depends on it."""
         self.proven = self.commit == 0
         """A leader's log has agreed with all that is committed here, in this life: it may be shown."""
         self.parted = ""
@@ -812,6 +814,7 @@ class RaftCore:
         if request.term == self._shunned:
             return
         self._follow(request.term, request.sender)
+        self.leader_commit = request.commit
         if self.health not in (Health.OK, Health.SUSPECT) or self._no_space:
             return  # S19; a full disk takes no entries either
         if request.prev.index <= self.commit and self.rules.keeps_committed(self) and self._knows(request):
@@ -961,6 +964,7 @@ class RaftCore:
             return
         if beat.term >= self.term:
             self._follow(beat.term, beat.sender)
+            self.leader_commit = beat.commit
             if self.health in (Health.OK, Health.SUSPECT, Health.FULL):
                 self._note_commit(min(beat.commit, self._verified))
         self._send(BeatReply(self.term, self.id, beat.sender, beat.round, self._told_health, self.starts))

@@ -1,0 +1,28 @@
+"""Readiness of a replica, for `/readyz` and the start-up line: its group is formed and it has caught up."""
+
+from __future__ import annotations
+
+from broker.replication.base import Health, ReplicaStatus, Role
+
+__all__ = ["CAUGHT_UP_BYTES", "why_not_ready"]
+
+CAUGHT_UP_BYTES = 16 << 20
+"""A replica that lacks no more counts as one that would take over."""
+CAUGHT_UP_ENTRIES = 1_000
+
+
+def why_not_ready(status: ReplicaStatus, log_end: int) -> str:
+    """Empty if the replica is ready. `log_end` is the byte position at which its log ends."""
+    if status.ready:
+        return ""
+    if status.health is not Health.OK:
+        return status.detail or f"the replica is {status.health.value}"
+    if status.role is Role.LEADER:
+        return "elected, but still applying its log"
+    if not status.leader.addr:
+        return status.detail or "no leader is known"
+    # A follower learns the leader's commit index but not its byte position, so it estimates from its own entries.
+    lag = status.leader_commit - status.dispatched
+    if lag > CAUGHT_UP_ENTRIES or lag * (log_end // max(1, status.last)) > CAUGHT_UP_BYTES:
+        return f"catching up: {lag} entries behind the leader"
+    return ""
