@@ -2,6 +2,27 @@
 groups:
   - name: trimq
     rules:
+      # A replica that is down exports nothing, so the other rules stay silent. These three cover that case.
+      - alert: TrimqReplicaUnreachable
+        expr: up{job="trimq"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped: it is down, or refuses the login. Its state is unknown."
+      - alert: TrimqGroupDown
+        expr: >-
+          group by (cluster, node_id) (max_over_time(trimq_leader[1d]))
+          unless group by (cluster, node_id) (trimq_leader)
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: "No replica of {{ $labels.node_id }} can be scraped. See `trimq doctor`."
+      - alert: TrimqNoMetrics
+        expr: absent(trimq_leader)
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "No broker can be scraped: check the brokers, the targets and basic_auth."
       - alert: TrimqNoLeader
         expr: max by (cluster, node_id) (trimq_leader) == 0
         for: 15s
@@ -62,7 +83,11 @@ groups:
         annotations:
           summary: "{{ $labels.consumer_group }} is {{ $value }} ms behind in {{ $labels.topic }}."
       - alert: TrimqDeadLetters
-        expr: sum by (cluster, node_id) (increase(rocketmq_send_to_dlq_messages_total[10m])) > 0
+        # The second term covers a series whose first sample is already above 0.
+        expr: >-
+          sum by (cluster, node_id) (increase(rocketmq_send_to_dlq_messages_total[10m]) > 0
+          or (rocketmq_send_to_dlq_messages_total > 0
+          unless last_over_time(rocketmq_send_to_dlq_messages_total[1h] offset 10m))) > 0
         labels: {severity: warning}
         annotations:
           summary: "Messages were given up: `trimq admin dlq list -g GROUP` shows them."

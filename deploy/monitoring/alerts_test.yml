@@ -1,0 +1,47 @@
+# promtool test rules alerts_test.yml
+rule_files: [alerts.yml]
+evaluation_interval: 1m
+tests:
+  - name: a healthy cluster is silent
+    interval: 1m
+    input_series:
+      - {series: 'up{job="trimq",instance="a"}', values: 1+0x30}
+      - {series: 'trimq_leader{cluster="C",node_id="a"}', values: 1+0x30}
+      - {series: 'rocketmq_send_to_dlq_messages_total{cluster="C",node_id="a"}', values: 0+0x30}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 20m, exp_samples: []}
+  - name: one of two replica groups is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="trimq",instance="a"}', values: 1+0x30}
+      - {series: 'up{job="trimq",instance="b"}', values: 1+0x4 0+0x25}
+      - {series: 'trimq_leader{cluster="C",node_id="a"}', values: 1+0x30}
+      - {series: 'trimq_leader{cluster="C",node_id="b"}', values: 1+0x4 stale}
+    promql_expr_test:
+      - expr: count by (alertname, node_id, instance) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="TrimqGroupDown",node_id="b"}', value: 1}
+          - {labels: '{alertname="TrimqReplicaUnreachable",instance="b"}', value: 1}
+  - name: the login was refused from the start
+    interval: 1m
+    input_series:
+      - {series: 'up{job="trimq",instance="a"}', values: 0+0x30}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 3m
+        exp_samples:
+          - {labels: '{alertname="TrimqNoMetrics"}', value: 1}
+          - {labels: '{alertname="TrimqReplicaUnreachable"}', value: 1}
+  - name: the first dead letter, in a series that started at 0 and in a new one
+    interval: 1m
+    input_series:
+      - {series: 'rocketmq_send_to_dlq_messages_total{node_id="a",consumer_group="g"}', values: 0+0x19 1+0x30}
+      - {series: 'rocketmq_send_to_dlq_messages_total{node_id="b",consumer_group="g"}', values: _x20 1+0x30}
+    promql_expr_test:
+      - expr: count by (node_id) (ALERTS{alertname="TrimqDeadLetters"})
+        eval_time: 22m
+        exp_samples:
+          - {labels: '{node_id="a"}', value: 1}
+          - {labels: '{node_id="b"}', value: 1}
+      - {expr: 'ALERTS{alertname="TrimqDeadLetters"}', eval_time: 45m, exp_samples: []}
