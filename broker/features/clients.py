@@ -27,7 +27,14 @@ from trimq.errors import BadName
 from trimq.message import names
 from trimq.remoting.server import ReplyTo
 from trimq.wire.body.group import FEATURES, Hello
-from trimq.wire.body.heartbeat import CheckClientRequest, ConsumerData, HeartbeatData
+from trimq.wire.body.heartbeat import (
+    ALL_SUBSCRIPTIONS_MAX,
+    FILTER_TEXT_MAX,
+    GROUPS_MAX,
+    CheckClientRequest,
+    ConsumerData,
+    HeartbeatData,
+)
 from trimq.wire.codes import ResponseCode, language_name
 from trimq.wire.command import encode_response
 from trimq.wire.headers.client import HeartbeatResponse, HelloHeader, UnregisterClientHeader
@@ -37,7 +44,6 @@ __all__ = ["ClientProcessor", "Housekeeping"]
 
 log = logging.getLogger(__name__)
 
-GROUPS_PER_HEARTBEAT_MAX = 1_000
 SUBSCRIPTIONS_MAX = 4_096
 """Topics one consumer may subscribe to in one group: more than any client means, and bounded."""
 
@@ -58,16 +64,14 @@ class ClientProcessor(Feature):
         data = HeartbeatData.from_json(request.command.body)
         if not data.clientID:
             raise Refused(ResponseCode.SYSTEM_ERROR, "the heartbeat names no clientID")
-        if len(data.consumerDataSet) + len(data.producerDataSet) > GROUPS_PER_HEARTBEAT_MAX:
-            raise Refused(
-                ResponseCode.SYSTEM_ERROR, f"a client may belong to at most {GROUPS_PER_HEARTBEAT_MAX} groups"
-            )
+        self._check_totals(request.reply, data)
         for each in data.consumerDataSet:
             self._check(each)
         known = [each for each in data.consumerDataSet if await self._known(each.groupName, each.unitMode)]
         answer = request.success(HeartbeatResponse().to_ext())
         if request.reply.closed:
             return answer  # the client left meanwhile, and nobody would say so again
+        self._check_totals(request.reply, data)  # again: other heartbeats may have been entered meanwhile
         if self._config.strict_subscription:
             for each in known:
                 self._refuse_odd(request, data, each)
@@ -83,6 +87,29 @@ class ClientProcessor(Feature):
         if changed:
             self._members.changed(changed)
         return answer
+
+    def _check_totals(self, link: Link, data: HeartbeatData) -> None:
+        """Raise `Refused` if this heartbeat, with what earlier ones left, takes the connection over a limit."""
+        consumers, producers, ids = self._clients.memberships(link)
+        filters = {
+            group: {topic: len(each.expression) for topic, each in member.subscriptions.items()}
+            for group, member in consumers.items()
+        }
+        for consumer in data.consumerDataSet:
+            held = filters.get(consumer.groupName, {})
+            given = {
+                each.topic: max(len(each.subString), held.get(each.topic, 0)) for each in consumer.subscriptionDataSet
+            }
+            filters[consumer.groupName] = {**held, **given} if data.withoutSub else given
+        producers.update(each.groupName for each in data.producerDataSet)
+        for count, limit, what in (
+            (len(filters) + len(producers), GROUPS_MAX, "groups"),
+            (len(ids | {data.clientID}), GROUPS_MAX, "client ids"),
+            (sum(map(len, filters.values())), ALL_SUBSCRIPTIONS_MAX, "subscriptions"),
+            (sum(sum(each.values()) for each in filters.values()), FILTER_TEXT_MAX, "characters of filters"),
+        ):
+            if count > limit:
+                raise Refused(ResponseCode.SYSTEM_ERROR, f"a connection may have at most {limit} {what}")
 
     @staticmethod
     def _check(consumer: ConsumerData) -> None:

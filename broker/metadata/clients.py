@@ -315,6 +315,12 @@ class ClientTable:
         groups, _ = self._links.get(link, (set(), set()))
         return sorted({self._consumers[group].members[link].client_id for group in groups})
 
+    def memberships(self, link: Link) -> tuple[dict[str, Consumer], set[str], set[str]]:
+        """A connection's consumers by group, its producer groups, and the client ids that it has used."""
+        consumers, producers = self._links.get(link, (set(), set()))
+        members = {group: self._consumers[group].members[link] for group in sorted(consumers)}
+        return members, set(producers), set(self._ids.get(link, ()))
+
     def find(self, client_id: str, group: str = "") -> Link | None:
         """The newest connection of a client; with `group`, of the member of that consumer group."""
         if group:

@@ -12,7 +12,7 @@ import trio
 from trio.testing import MockClock
 
 from broker.auth.access import Access
-from broker.features.clients import GROUPS_PER_HEARTBEAT_MAX, SUBSCRIPTIONS_MAX
+from broker.features.clients import SUBSCRIPTIONS_MAX
 from broker.features.long_poll import PER_LINK_MAX, HeldPull, HoldTable
 from broker.features.pop import choosing
 from broker.features.pull import PullProcessor
@@ -30,7 +30,7 @@ from trimq.message import compression, properties
 from trimq.remoting.system import TrioNetwork
 from trimq.wire.body import topic_config
 from trimq.wire.body.atomic import MESSAGES_MAX, AtomicMessage, decode_atomic, encode_atomic
-from trimq.wire.body.heartbeat import HeartbeatData, ProducerData
+from trimq.wire.body.heartbeat import GROUPS_MAX, HeartbeatData, ProducerData
 from trimq.wire.body.topic_config import RegisterBrokerBody, TopicConfig, TopicConfigTable
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import FLAG_RESPONSE, Command, decode, encode
@@ -59,7 +59,8 @@ async def test_groups_and_topics_of_a_client(autojump_clock: MockClock) -> None:
             answer = await user.heartbeat("c", "g", {f"T{number}": "*" for number in range(count)})
             assert answer.code == code
         assert "at most 4096 topics" in answer.remark
-        for count, code in ((GROUPS_PER_HEARTBEAT_MAX, 0), (GROUPS_PER_HEARTBEAT_MAX + 1, ResponseCode.SYSTEM_ERROR)):
+        await user.ask(RequestCode.UNREGISTER_CLIENT, {"clientID": "c", "consumerGroup": "g"})
+        for count, code in ((GROUPS_MAX, 0), (GROUPS_MAX + 1, ResponseCode.SYSTEM_ERROR)):
             groups = [ProducerData(groupName=f"p{number}") for number in range(count)]
             answer = await user.ask(
                 RequestCode.HEART_BEAT, body=HeartbeatData(clientID="c", producerDataSet=groups).to_json()
@@ -279,3 +280,20 @@ async def test_a_flood_of_hellos_fills_no_lane(autojump_clock: MockClock) -> Non
         while len(codes) < 101:
             codes += [decode(frame).code for frame in decoder.feed(await stream.receive_some(1 << 20))]
         assert set(codes) == {ResponseCode.SUCCESS}
+
+
+@pytest.mark.trio
+async def test_further_heartbeats_pass_no_limit_of_a_connection(autojump_clock: MockClock) -> None:
+    async with open_local() as (_, user, _):
+
+        async def join(*groups: str) -> Command:
+            data = HeartbeatData(clientID="c", producerDataSet=[ProducerData(groupName=each) for each in groups])
+            return await user.ask(RequestCode.HEART_BEAT, body=data.to_json())
+
+        assert "at most 255 characters" in (await join("p" * 256)).remark
+        assert "at most 32768 characters" in (await user.heartbeat("c", "g", {"T": "t||" * 11_000})).remark
+        assert (await user.heartbeat("c", "g", {"T": "x" * (2 << 20)}, kind="SQL92")).code == 0
+        assert "characters of filters" in (await user.heartbeat("c", "h", {"T": "*"})).remark
+        for _ in range(2):
+            assert (await join(*(f"p{number}" for number in range(999)))).code == 0
+        assert "at most 1000 groups" in (await join("one more")).remark

@@ -10,17 +10,24 @@ import pytest
 
 from broker.config import BrokerConfig
 from broker.features import clients, long_poll
+from broker.features.consumers import LOCKS_MAX
 from broker.features.pop import choosing
+from broker.features.pop.requests import ACKS_MAX
 from broker.filter import sql
+from broker.grpc.messages import DELIVERED_MAX_BYTES
 from broker.log import batch
 from broker.server import http_status
 from broker.server.routes import Lanes
 from broker.store import pulls
-from trimq.message import compression, properties
-from trimq.remoting import gateway
+from trimq.grpc import calls, connection, fields, settings
+from trimq.message import compression, properties, tags
+from trimq.message.batch import ELEMENTS_MAX
+from trimq.remoting import gateway, request_limits
+from trimq.remoting.request_limits import BODY_LIMITS
 from trimq.remoting.server import Limits
 from trimq.remoting.system import connection_limit
-from trimq.wire.body import atomic, topic_config
+from trimq.wire.body import atomic, heartbeat, topic_config
+from trimq.wire.codes import RequestCode as Code
 from trimq.wire.command import MAX_HEADER_BYTES
 from trimq.wire.frame import MAX_FRAME_BYTES
 
@@ -34,10 +41,15 @@ def size(count: int) -> str:
     return f"{count // MIB} MiB" if not count % MIB else f"{count // KIB} KiB"
 
 
+def body(code: int) -> str:
+    return f"{size(BODY_LIMITS[code].size)}, {BODY_LIMITS[code].values:,} values"
+
+
 EXPECTED: dict[str, Sequence[str]] = {
     "connections": (f"{LIMITS.connections_max:,}", "512"),
     "from one address": ("half",),
     "not logged in; without accounts: without any request": ("half",),
+    "bytes held for all that have not logged in": (size(LIMITS.strangers_held_max_bytes),),
     "until the first request": (f"{LIMITS.first_frame_s:g} s",),
     f"until a request that has begun is whole, or {size(LIMITS.half_frame_progress_bytes)} more of it have come": (
         f"{LIMITS.half_frame_s:g} s",
@@ -47,6 +59,8 @@ EXPECTED: dict[str, Sequence[str]] = {
     "HTTP pages at once": (f"{http_status.CONNECTIONS_MAX}, each {http_status.REQUEST_S:g} s",),
     "frame": (size(CONFIG.max_frame_bytes),),
     "header": (size(MAX_HEADER_BYTES),),
+    "fields of a header": (f"{request_limits.FIELDS_MAX};", f"{request_limits.NAME_MAX:,}"),
+    "messages of a batch": (f"{ELEMENTS_MAX:,}",),
     "body of a message or batch": (size(CONFIG.max_message_bytes),),
     "properties of a message": (f"{properties.MAX_BYTES:,}",),
     "messages that are stored together": (f"{atomic.MESSAGES_MAX:,}",),
@@ -61,7 +75,28 @@ EXPECTED: dict[str, Sequence[str]] = {
         f"{LANES.query._requests_max:,}",
     ),
     "messages that wait for the disk or other replicas": (size(batch.QUEUED_BYTES_MAX),),
-    "groups of one client": (f"{clients.GROUPS_PER_HEARTBEAT_MAX:,}",),
+    "heartbeat": (body(Code.HEART_BEAT),),
+    "lock or unlock": (body(Code.LOCK_BATCH_MQ), f"{LOCKS_MAX:,}"),
+    "batch acknowledgement": (body(Code.BATCH_ACK_MESSAGE), f"{ACKS_MAX:,}"),
+    "list of topics, consumer groups or policies": (
+        body(Code.UPDATE_AND_CREATE_TOPIC_LIST),
+        body(Code.AUTH_CREATE_ACL),
+    ),
+    "consumer group, account, subscription check, queue move, topic registration": (body(Code.AUTH_CREATE_USER),),
+    "static topic": (body(Code.UPDATE_AND_CREATE_STATIC_TOPIC),),
+    "broker registration, queue handover": (f"{BODY_LIMITS[Code.REGISTER_BROKER].values:,}",),
+    "broker configuration": (size(BODY_LIMITS[Code.UPDATE_BROKER_CONFIG].size),),
+    "every other request that carries no message": (size(request_limits.DEFAULT_LIMIT.size),),
+    "headers of a call": (size(connection.HEADERS_MAX_BYTES),),
+    "request, decompressed": (size(calls.REQUEST_MAX_BYTES), *map(size, calls.LARGER_REQUESTS.values())),
+    "protobuf fields of a request": (f"{fields.FIELDS_MAX:,}",),
+    "entries of a send or acknowledgement": (f"{calls.ENTRIES_MAX:,}",),
+    "bodies of one send, decompressed": ("maxMessageSize",),
+    "messages of one receive, decompressed": (f"{settings.BODY_MAX:,}",),
+    "groups of one connection, or one gRPC client": (f"{heartbeat.GROUPS_MAX:,}",),
+    "its subscriptions": (f"{heartbeat.ALL_SUBSCRIPTIONS_MAX:,}", size(heartbeat.FILTER_TEXT_MAX)),
+    "names in a heartbeat": (f"{heartbeat.NAME_MAX} ", f"{heartbeat.CLIENT_ID_MAX:,}"),
+    "tag filter": (f"{tags.EXPRESSION_MAX:,}", size(heartbeat.TAG_TEXT_MAX)),
     "topics of one consumer in one group": (f"{clients.SUBSCRIPTIONS_MAX:,}",),
     "pulls that wait for a message": (f"{CONFIG.held_pulls_max:,}",),
     "of these on one connection": (f"{long_poll.PER_LINK_MAX:,}",),
@@ -69,6 +104,7 @@ EXPECTED: dict[str, Sequence[str]] = {
     "SQL filter": (f"{sql.LENGTH_MAX:,} characters, {sql.DEPTH_MAX} levels, {sql.LOOKS_MAX} looks",),
     "messages that a filter looks at for one answer": (f"{pulls.SCAN_UNITS}",),
     "body that a client expands": (size(compression.MAX_EXPANDED_BYTES),),
+    "body that a broker expands for a gRPC consumer": (size(DELIVERED_MAX_BYTES),),
     "topics that a broker registers with a name server": (size(topic_config.MAX_EXPANDED_BYTES),),
 }
 

@@ -11,7 +11,20 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import lru_cache
 
-__all__ = ["ALL", "FilterError", "TagFilter", "codes_of", "java_hash", "parse_tags", "tags_code", "tags_in"]
+__all__ = [
+    "ALL",
+    "EXPRESSION_MAX",
+    "FilterError",
+    "TagFilter",
+    "codes_of",
+    "java_hash",
+    "parse_tags",
+    "tags_code",
+    "tags_in",
+]
+
+EXPRESSION_MAX = 32_768
+"""Characters of a tag expression."""
 
 
 def java_hash(text: str) -> int:
@@ -74,6 +87,8 @@ def parse_tags(expression: str, expression_type: str = "TAG") -> TagFilter:
     """The filter of a subscription text. Raises `FilterError` for what is not a tag expression."""
     if expression_type not in ("", "TAG"):
         raise FilterError(f"expression type {expression_type} is not supported; TAG and SQL92 are")
+    if len(expression) > EXPRESSION_MAX:
+        raise FilterError(f"a tag expression of {len(expression)} characters is over the limit of {EXPRESSION_MAX}")
     if expression.strip() in ("", "*"):
         return ALL
     tags = tags_in(expression)

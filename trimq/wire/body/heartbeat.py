@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Any, Final, Self
 
 from trimq.errors import ProtocolError
-from trimq.message.tags import tags_code, tags_in
+from trimq.message.tags import EXPRESSION_MAX, tags_code, tags_in
 from trimq.wire.body.base import I32, I64, Body, decode_body
 
 __all__ = [
@@ -31,6 +31,18 @@ __all__ = [
     "RawSubscription",
     "SubscriptionData",
 ]
+
+GROUPS_MAX: Final = 1_000
+"""Consumer and producer groups of one client."""
+ALL_SUBSCRIPTIONS_MAX: Final = 16_384
+"""Of one client, in all its groups."""
+TAG_TEXT_MAX: Final = 256 << 10
+"""Characters of all tag expressions in one heartbeat: each tag is hashed."""
+FILTER_TEXT_MAX: Final = 2 << 20
+"""Characters of all filters of one client, SQL included."""
+NAME_MAX: Final = 255
+"""Characters of a group's or topic's name."""
+CLIENT_ID_MAX: Final = 1_024
 
 
 class ConsumerIdList(Body, frozen=True, kw_only=True):
@@ -104,7 +116,7 @@ class SubscriptionData(Body, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, topic: str, expression: str = "*", version: int = 0, kind: str = "TAG") -> Self:
-        tags = tags_in(expression) if kind == "TAG" else ()
+        tags = tags_in(expression) if kind == "TAG" and len(expression) <= EXPRESSION_MAX else ()
         return cls(
             codeSet=sorted({tags_code(tag) for tag in tags}),
             expressionType=kind,
@@ -138,6 +150,7 @@ class HeartbeatData(Body, frozen=True, kw_only=True):
     def from_json(cls, data: bytes | memoryview) -> Self:
         """Read any client's heartbeat. Raises `ProtocolError`."""
         raw = decode_body(data, _RawHeartbeat)
+        raw.check_limits()
         return cls(
             clientID=raw.clientID,
             consumerDataSet=[consumer.clean() for consumer in raw.consumerDataSet or ()],
@@ -193,6 +206,26 @@ class _RawHeartbeat(Body, frozen=True, kw_only=True):
     heartbeatFingerprint: I32 | None = None
     producerDataSet: list[_RawProducer] | None = None
     withoutSub: bool | None = None
+
+    def check_limits(self) -> None:
+        """Raises `ProtocolError`. Runs before any expression is parsed."""
+        consumers, producers = self.consumerDataSet or [], self.producerDataSet or []
+        if len(consumers) + len(producers) > GROUPS_MAX:
+            raise ProtocolError(f"a client may belong to at most {GROUPS_MAX} groups")
+        subscriptions = [each for consumer in consumers for each in consumer.subscriptionDataSet or ()]
+        if len(subscriptions) > ALL_SUBSCRIPTIONS_MAX:
+            raise ProtocolError(f"a client may have at most {ALL_SUBSCRIPTIONS_MAX} subscriptions")
+        if len(self.clientID) > CLIENT_ID_MAX:
+            raise ProtocolError(f"a client id may have at most {CLIENT_ID_MAX} characters")
+        names = [each.groupName for each in consumers] + [each.groupName or "" for each in producers]
+        names += [name for each in subscriptions for name in (each.topic, each.expressionType or "")]
+        if max(map(len, names), default=0) > NAME_MAX:
+            raise ProtocolError(f"the name of a group or topic may have at most {NAME_MAX} characters")
+        tags = [len(each.subString or "") for each in subscriptions if each.expressionType != "SQL92"]
+        if max(tags, default=0) > EXPRESSION_MAX or sum(tags) > TAG_TEXT_MAX:
+            raise ProtocolError(
+                f"a tag expression may have at most {EXPRESSION_MAX} characters, and all together {TAG_TEXT_MAX}"
+            )
 
 
 def _enum(value: str | int | None, names: tuple[str, ...], default: str) -> str:
