@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tracemalloc
+import zlib
 from collections.abc import Callable
 
 import cbor2
@@ -12,6 +13,7 @@ from trimq.errors import ProtocolError, RecordError
 from trimq.message.batch import ELEMENTS_MAX, BatchElement, encode_batch, iter_batch
 from trimq.wire import header_cbor
 from trimq.wire.body.atomic import decode_atomic
+from trimq.wire.body.topic_config import RegisterBrokerBody
 from trimq.wire.signature import is_signed
 
 KIB = 1 << 10
@@ -37,6 +39,11 @@ def test_an_atomic_send_is_counted_before_it_is_read(body: bytes) -> None:
 def test_no_semantic_tag_in_a_cbor_header_is_evaluated() -> None:
     pattern = cbor2.CBORTag(35, "(a|b)" * 10_000)
     assert peak_of_refusal(header_cbor.decode_header, cbor2.dumps([1, 2, 0, 3, 0, pattern, {}])) < 64 * KIB
+
+
+def test_a_registration_is_measured_before_it_is_expanded() -> None:
+    packed = zlib.compress(bytes(65 << 20), 1)
+    assert peak_of_refusal(lambda data: RegisterBrokerBody.read(data, compressed=True), packed) < 4096 * KIB
 
 
 def test_a_batch_is_read_up_to_the_limit() -> None:

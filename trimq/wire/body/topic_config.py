@@ -18,6 +18,7 @@ from struct import Struct as Layout
 from typing import Final, Self
 
 import msgspec
+from zlib_ng import zlib_ng
 
 from trimq.errors import ProtocolError
 from trimq.wire.body.base import I32, I64, UNSET, Body, Optional, decode_body, encode_body
@@ -212,6 +213,10 @@ class Places(Body, frozen=True, kw_only=True):
 MAX_EXPANDED_BYTES: Final = 64 * 1024 * 1024
 """More than half a million topics."""
 
+PIECE_MAX_BYTES: Final = 32 << 10
+"""Of one topic with its attributes, or of another piece of a compressed registration."""
+
+_INFLATE_STEP: Final = 1024
 _V5: Final = 413
 _WORD: Final = Layout(">i")
 _I32_MAX: Final = 2**31 - 1
@@ -275,6 +280,8 @@ class _Pieces:
 
     def take(self) -> bytes:
         size = self.number()
+        if PIECE_MAX_BYTES < size <= len(self._data) - self._at:
+            raise ProtocolError(f"registration: a piece of {size} bytes is over the limit of {PIECE_MAX_BYTES}")
         if size > len(self._data) - self._at:
             raise ProtocolError(f"registration: a piece of {size} bytes at {self._at} runs over the end")
         self._at += size
@@ -282,14 +289,18 @@ class _Pieces:
 
 
 def _expand(data: bytes) -> bytes:
-    inflater = zlib.decompressobj()
+    """Measures first, in small steps that are thrown away: a body over the limit takes no memory."""
+    inflater, size = zlib_ng.decompressobj(), 0
     try:
-        expanded = inflater.decompress(data, MAX_EXPANDED_BYTES)
-    except zlib.error as error:
+        for at in range(0, len(data), _INFLATE_STEP):
+            size += len(inflater.decompress(data[at : at + _INFLATE_STEP]))
+            if inflater.eof or size > MAX_EXPANDED_BYTES:
+                break
+        if not inflater.eof or size > MAX_EXPANDED_BYTES:
+            raise ProtocolError(f"registration: cut short, or more than {MAX_EXPANDED_BYTES} bytes")
+        return zlib_ng.decompress(data, bufsize=size)
+    except zlib_ng.error as error:  # type: ignore[misc]  # its stubs declare an instance
         raise ProtocolError(f"registration: {error}") from None
-    if not inflater.eof:
-        raise ProtocolError(f"registration: cut short, or more than {MAX_EXPANDED_BYTES} bytes")
-    return expanded
 
 
 def _piece(data: bytes) -> bytes:
