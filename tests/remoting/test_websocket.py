@@ -184,3 +184,16 @@ async def test_what_comes_with_the_handshake_is_answered_at_once(
         with trio.fail_after(1):
             assert isinstance(events(client, await client_end.receive_some(KIB))[0], answer)
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.trio
+async def test_a_flood_of_empty_frames_is_decoded_in_steps() -> None:
+    client, server = connected()
+    flood = client.send(Pong()) * 5_000 + client.send(BytesMessage(data=frame(20)))
+    near, far = pipe("10.0.0.2:1", "10.0.0.1:1")
+    codec = Codec(server)
+    stream = WebSocketStream(far, codec)
+    assert codec.receive(flood) == b""
+    with trio.fail_after(30):
+        assert await stream.receive_some(100) == frame(20)
+    await near.aclose()

@@ -16,6 +16,7 @@ from contextlib import suppress
 from typing import Final
 
 import anyio
+import anyio.lowlevel
 from wsproto import ConnectionType, WSConnection
 from wsproto.events import (
     AcceptConnection,
@@ -53,6 +54,8 @@ LINGER_S: Final = 1.0
 """Bytes that a refused peer has already sent are read for so long: closing at once would reset the connection and the
 reason would never arrive."""
 REFUSAL_MAX_BYTES: Final = 4096
+EVENTS_MAX: Final = 1_024
+"""WebSocket frames decoded in one step. One read can hold 80,000 empty ones, which need no login."""
 
 
 class Codec:
@@ -66,6 +69,8 @@ class Codec:
         """What the other side did wrong; the close frame that says so is in `reply()`."""
         self.ended = False
         """The other side closed."""
+        self.more = False
+        """Received frames are left: call `receive(b"")`."""
         self._ws = ws
         self._max = frame_max_bytes
         self._reply = bytearray()
@@ -77,9 +82,10 @@ class Codec:
     def receive(self, data: bytes) -> bytes:
         """Take received bytes; returns the frame bytes among them, in order, frames not necessarily whole."""
         pieces: list[bytes] = []
+        self.more = False
         try:
             self._ws.receive_data(data)
-            for event in self._ws.events():
+            for count, event in enumerate(self._ws.events(), 1):
                 match event:
                     case BytesMessage():
                         piece = bytes(event.data)
@@ -95,6 +101,9 @@ class Codec:
                         raise _Violation(NOT_BINARY, "binary messages only: one message is one remoting frame")
                     case Pong():
                         pass
+                if count == EVENTS_MAX and not self.ended:
+                    self.more = True
+                    break
         except _Violation as error:
             self._fail(error.code, error.reason, too_large=error.code == TOO_BIG)
         except RemoteProtocolError as error:
@@ -206,6 +215,10 @@ class WebSocketStream:
                 raise codec.failure
             if payload or codec.ended:
                 return payload
+            if codec.more:
+                await anyio.lowlevel.checkpoint()
+                payload = codec.receive(b"")
+                continue
             self.reading = True
             try:
                 data = await self._stream.receive_some(max_bytes)
