@@ -117,11 +117,11 @@ def _heartbeat(client: Client, settings: pb.Settings, version: int) -> Command:
                 groupName=said.group.name,
                 consumeType="CONSUME_POP",
                 subscriptionDataSet=[
-                    SubscriptionData.of(
-                        each.topic.name,
-                        each.expression.expression or "*",
-                        version,
-                        "SQL92" if each.expression.type == pb.SQL else "TAG",
+                    SubscriptionData(  # without its sets: the heartbeat's reader checks the limits, then parses
+                        topic=each.topic.name,
+                        subString=each.expression.expression or "*",
+                        subVersion=version,
+                        expressionType="SQL92" if each.expression.type == pb.SQL else "TAG",
                     )
                     for each in said.subscriptions
                 ],
