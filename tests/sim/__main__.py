@@ -18,13 +18,15 @@ import multiprocessing
 import sys
 import zlib
 from collections import Counter
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import replace
 
 from tests.sim.campaign import ENOUGH_SEEDS, FAULT_S, Campaign, run_campaign, without_history
 from tests.sim.features.compaction import Compaction
 from tests.sim.features.moves import Moves
-from tests.sim.plan import Plan, draw_plan, with_compaction, with_moves
+from tests.sim.features.resends import ACCEPTED, Resends
+from tests.sim.plan import Plan, draw_plan, with_compaction, with_moves, with_resends
 from tests.sim.planted import print_table
 from tests.sim.run import Result, simulate
 from tests.sim.shrink import changes_of, rule_of, shrink
@@ -53,6 +55,7 @@ def main() -> int:
         "--moves", action="store_true", help="logical queues move, groups are drained, a topic is compacted"
     )
     parser.add_argument("--compaction", action="store_true", help="a compacted topic outlives the retention of the log")
+    parser.add_argument("--resends", action="store_true", help="clients without sequence numbers retry at any replica")
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--verbose", action="store_true", help="print the trace")
     asked = parser.parse_args()
@@ -64,11 +67,10 @@ def main() -> int:
         return print_table(asked.jobs, asked.only)
     if asked.ci is not None:
         return _ci(asked.ci, asked.jobs)
-    load = with_moves if asked.moves else with_compaction if asked.compaction else None
+    load, states = _load(asked)
     if load or asked.change or asked.verbose:
         drawn = [draw_plan(asked.first_seed + number, asked.fault_seconds) for number in range(asked.seeds)]
         plans = [_changed(load(plan) if load else plan, asked.change) for plan in drawn]
-        states = (*Compaction.states, *(Moves.states if asked.moves else Compaction.rare)) if load else ()
         return _single(plans, states, asked.jobs, verbose=asked.verbose)
     campaign = run_campaign(
         first_seed=asked.first_seed,
@@ -81,6 +83,17 @@ def main() -> int:
     _explain(campaign, asked.fault_seconds, shrinks=not asked.no_shrink)
     print(campaign.ledger())
     return 1 if campaign.violations else 0
+
+
+def _load(asked: argparse.Namespace) -> tuple[Callable[[Plan], Plan] | None, tuple[str, ...]]:
+    """The load that replaces the drawn one, and the states to report for it."""
+    if asked.moves:
+        return with_moves, (*Compaction.states, *Moves.states)
+    if asked.compaction:
+        return with_compaction, (*Compaction.states, *Compaction.rare)
+    if asked.resends:
+        return with_resends, Resends.states
+    return None, ()
 
 
 def _ci(name: str, jobs: int) -> int:
@@ -109,6 +122,7 @@ def _single(plans: list[Plan], states: tuple[str, ...], jobs: int, *, verbose: b
             reached.update(result.reached, kills=result.kills)
             failed += [plan.seed] if result.violations else []
     if states:
+        states += tuple(sorted(each for each in reached if each.startswith(ACCEPTED)))
         print("reached: " + ", ".join(f"{state} {reached[state]}" for state in (*states, "kills")))
         print(f"{len(plans)} seeds, with violations: {failed or 'none'}")
     return 1 if failed else 0

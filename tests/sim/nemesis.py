@@ -47,6 +47,7 @@ class Nemesis:
             "kill all": partial(self._fell_many, power=False, count=3),
             "power all": partial(self._fell_many, power=True, count=3),
             "kill majority": partial(self._fell_many, power=False, count=2),
+            "kill in turn": self._kill_in_turn,
             "stop": self._stop,
             "rolling": self._rolling,
             "replace": self._replace,
@@ -118,6 +119,20 @@ class Nemesis:
             await self._down(victim, power=power)
             self.world.nursery.start_soon(self._return, victim, self.rng.uniform(0.1, 3.0))
 
+    async def _kill_in_turn(self) -> None:
+        """The leader dies between two of its writes, where other kills find it idle."""
+        victim = self.world.leader(self.world.groups[0])
+        if victim is None:
+            return
+        self._note(victim.name)
+        life = victim.lives
+        with trio.move_on_after(1.0):
+            await self.world.net.mute_after(victim.ip, self.rng.randrange(1, 60))
+        if self.world.net.is_muted(victim.ip) and victim.up and victim.lives == life:
+            self._reached["killed within a turn"] += 1
+            await self._down(victim, power=False)
+            self.world.nursery.start_soon(self._return, victim, self.rng.uniform(0.1, 3.0))
+
     async def _fell_many(self, *, power: bool, count: int) -> None:
         victims = self.rng.sample(self.world.nodes, count)
         async with trio.open_nursery() as falling:
@@ -129,6 +144,7 @@ class Nemesis:
 
     async def _down(self, node: SimNode, *, power: bool) -> None:
         self.world.kills += 1
+        self.world.deaths.append((trio.current_time(), node.name, power))
         self._reached["power cut" if power else "kill -9"] += 1
         await node.kill(power=power)
 
@@ -252,6 +268,7 @@ class Nemesis:
         """The wall clock of one machine goes somewhere else, and perhaps comes back."""
         node = self.rng.choice(self.world.nodes)
         self._note(node.name)
+        self.world.clock_steps.append(trio.current_time())
         node.clock.jump_ms += self.rng.choice((-3_600_000, -5_000, 5_000, 900_000))
 
     # -- links ----------------------------------------------------------------------------------------------------

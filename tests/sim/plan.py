@@ -10,7 +10,7 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, field, replace
 
-__all__ = ["FAULTS", "FEATURES", "Plan", "draw_plan", "with_compaction", "with_moves"]
+__all__ = ["FAULTS", "FEATURES", "Plan", "draw_plan", "with_compaction", "with_moves", "with_resends"]
 
 FAULTS = (
     # machines
@@ -49,6 +49,9 @@ FAULTS = (
 RETURNS = ("old copy", "other history")
 """Disks that come back with another past than they had. Drawn apart, so that all else of a plan is as without them."""
 
+IN_TURN = ("kill in turn",)
+"""Comes with the feature "resends", which depends on the order of a leader's writes."""
+
 FEATURES = (
     "transactions",
     "delays",
@@ -59,6 +62,7 @@ FEATURES = (
     "broadcast",
     "requests",
     "resets",
+    "resends",
 )
 """Every kind of message and of consuming beside the plain ones (`tests.sim.features`). A seed has a few of them, never
 all: they cost time, and what always comes together hides what each of them finds."""
@@ -126,7 +130,7 @@ def draw_plan(seed: int, fault_s: float = 12.0, faults: tuple[str, ...] = ()) ->
         seed=seed,
         fault_s=fault_s,
         groups=rng.choice((1, 1, 1, 1, 2, 3)),
-        faults=faults or (*drawn, *_returns(seed)),
+        faults=faults or (*drawn, *_returns(seed), *(IN_TURN if "resends" in features else ())),
         fault_every_s=rng.choice((0.7, 1.5, 3.0)),
         latency_ms=rng.choice((0.1, 0.5, 2.0)),
         jitter_ms=rng.choice((0.05, 0.5, 4.0)),
@@ -165,6 +169,14 @@ def with_compaction(plan: Plan) -> Plan:
     """The same faults for a compacted topic in a log that is kept for seconds, which moves cannot be judged in."""
     plan = replace(with_moves(plan), features=("compaction",), groups=1, retention_s=2, segment_bytes=64 << 10)
     return replace(plan, body_bytes=6_000, pause_s=0.12)
+
+
+def with_resends(plan: Plan) -> Plan:
+    """The same faults for clients without sequence numbers, with little other load."""
+    faults = (*(each for each in plan.faults if each not in IN_TURN), *IN_TURN * (1 + len(plan.faults) // 6))
+    without = ("poppers", "tailers", "watchers", "consumers", "owed")
+    plan = replace(plan, pause_s=1.5, bursts=(1,), producers=1, retention_s=0, groups=1)
+    return replace(plan, features=("resends",), faults=faults, without=without)
 
 
 def _returns(seed: int) -> tuple[str, ...]:

@@ -35,12 +35,15 @@ from broker.metadata.producers import Producers
 from broker.replication.base import EntryFate as Fate
 from broker.replication.base import Outcome
 from broker.replication.proposals import Proposals
+from broker.replication.receipts import ReceiptLog
+from broker.replication.resends import Resend
 from broker.store.commit_log import CommitLog
 from broker.store.dispatch import Dispatcher
 from broker.store.fs_memory import _MemoryFile
 from broker.store.message_store import MessageStore
 from broker.store.recovery import LogVerdict
 from raft.core import AppendRequest, InvariantBroken, RaftCore
+from raft.group import RaftGroup
 from raft.hard_state import SLOT_BYTES, HardStateFile, StateVerdict, StoredState, _encode
 from raft.peers import Witness
 from tests.raft.core import planted as core_bugs
@@ -48,7 +51,7 @@ from tests.raft.core.checker import Violation
 from tests.raft.core.fuzz import run_seed
 from tests.sim.bug import SEEDS_MAX, Bug, find, replaced
 from tests.sim.features.planted import FEATURE_BUGS, MOVE_BUGS
-from tests.sim.plan import Plan
+from tests.sim.plan import IN_TURN, Plan, with_resends
 from tests.sim.world import World
 from trimq.client.options import ProducerOptions
 from trimq.client.producer import Producer
@@ -309,6 +312,46 @@ def _offsets_answered_unapplied() -> AbstractContextManager[None]:
     return replaced(OffsetCommits, "commit", make)
 
 
+# -- retries of clients without sequence numbers ----------------------------------------------------------------------
+
+
+@contextmanager
+def _replicates_before_it_responds() -> Iterator[None]:
+    """The next entry, which names the last one as committed, leaves before that one's producers get their responses."""
+
+    def make(original: Any) -> Any:
+        def carry_out(self: RaftGroup, core: RaftCore, *, written: bool) -> None:
+            proposals = self._host.proposals  # type: ignore[attr-defined]
+            if proposals._leading.term and core.commit > proposals.commit and not nested:
+                nested.append(self)
+                try:
+                    self._host.respond = proposals.respond = lambda _: None  # type: ignore[method-assign]
+                    original(self, core, written=written)
+                finally:
+                    nested.clear()
+                    del proposals.respond
+                    self._host.respond = proposals.respond  # type: ignore[method-assign]
+                proposals.advanced(core)
+            else:
+                original(self, core, written=written)
+
+        return carry_out
+
+    nested: list[RaftGroup] = []
+    with replaced(RaftGroup, "_carry_out", make):
+        yield
+
+
+def _forwarded_counts_as_delivered() -> AbstractContextManager[None]:
+    """A response that reached the follower counts as received, although the client had disconnected."""
+    return replaced(ReceiptLog, "receipt", lambda _: lambda self, send: 0)
+
+
+def _resends_are_retries() -> AbstractContextManager[None]:
+    """The same id with the same content is never stored again."""
+    return replaced(Resend, "is_retry_of", lambda _: lambda self, suspect, record: True)
+
+
 # -- the client library -----------------------------------------------------------------------------------------------
 
 
@@ -447,6 +490,27 @@ BUGS: tuple[Bug, ...] = (
         change=_dense,
     ),
     Bug("pop: a group begins where memory says", ("slow link",), patch=_begins_by_memory, fault_s=1.0),
+    Bug(
+        "resends: replicates before it responds",
+        IN_TURN,
+        patch=_replicates_before_it_responds,
+        feature="resends",
+        change=lambda plan: replace(with_resends(plan), fault_every_s=0.7),
+    ),
+    Bug(
+        "resends: forwarded counts as delivered",
+        ("resets",),
+        patch=_forwarded_counts_as_delivered,
+        feature="resends",
+        change=with_resends,
+    ),
+    Bug(
+        "resends: every resend is a retry",
+        ("resets",),
+        patch=_resends_are_retries,
+        feature="resends",
+        change=with_resends,
+    ),
     *FEATURE_BUGS,
     *MOVE_BUGS,
 )

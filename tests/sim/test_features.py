@@ -11,6 +11,7 @@ from tests.sim.features.mix import FEATURES, settings_of
 from tests.sim.features.planted import FEATURE_BUGS
 from tests.sim.plan import FEATURES as DRAWN
 from tests.sim.plan import Plan, draw_plan, with_moves
+from tests.sim.planted import BUGS
 from tests.sim.run import simulate
 
 
@@ -28,7 +29,7 @@ def test_the_plan_draws_every_feature_there_is() -> None:
 
 
 def test_every_feature_has_a_planted_bug() -> None:
-    assert {bug.feature for bug in FEATURE_BUGS} == {*DRAWN, "compaction"}
+    assert {bug.feature for bug in BUGS if bug.feature} == {*DRAWN, "compaction"}
 
 
 def test_features_do_not_want_different_brokers() -> None:

@@ -75,7 +75,19 @@ def test_the_share_of_a_ci_run_breaks_nothing() -> None:
 SHOW_AT_ONCE = [
     bug
     for bug in BUGS
-    if bug.name.startswith(("disk:", "core:", "driver:", "returns:", "intake: answered", "client:", "pop: a group"))
+    if bug.name.startswith(
+        (
+            "disk:",
+            "core:",
+            "driver:",
+            "returns:",
+            "intake: answered",
+            "client:",
+            "resends: f",
+            "resends: e",
+            "pop: a group",
+        )
+    )
 ]
 
 

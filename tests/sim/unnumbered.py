@@ -33,7 +33,11 @@ class Attempt:
     sent_at: float
     response: Command | None = None
     done: trio.Event = field(default_factory=trio.Event)
-    """Set when the response has arrived or the connection has ended."""
+    """Set when the response has arrived, the connection has ended or the client has given up."""
+
+    def abandon(self) -> None:
+        """The client's timeout: a response that arrives later is ignored."""
+        self.done.set()
 
     @property
     def positions(self) -> list[int]:
@@ -116,6 +120,7 @@ class ClientConnection:
                 for frame in decoder.feed(data):
                     response = decode(frame)
                     attempt = self._attempts[response.opaque]
-                    attempt.response = response
-                    attempt.done.set()
+                    if not attempt.done.is_set():
+                        attempt.response = response
+                        attempt.done.set()
         await self.close()

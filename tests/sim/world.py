@@ -46,6 +46,10 @@ class World(Simulation):
         super().__init__(clock, trace, nursery, plan.seed, settings)
         self.plan, self.oracle = plan, oracle
         self.kills = 0
+        self.deaths: list[tuple[float, str, bool]] = []
+        """When a node was killed, its name, and whether it lost power."""
+        self.clock_steps: list[float] = []
+        """When a wall clock was set."""
         self._lineages: dict[str, int] = {}
         oracle.disk_of = self._disk_of
         oracle.lineage_of = self.lineage

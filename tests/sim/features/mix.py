@@ -15,6 +15,7 @@ from tests.sim.features.filters import Filters
 from tests.sim.features.moves import Moves
 from tests.sim.features.ordered import Ordered
 from tests.sim.features.requests import Requests
+from tests.sim.features.resends import Resends
 from tests.sim.features.resets import Resets
 from tests.sim.features.retries import Retries
 from tests.sim.features.together import Together
@@ -34,6 +35,7 @@ KINDS: tuple[type[Feature], ...] = (
     Broadcast,
     Requests,
     Resets,
+    Resends,
 )
 FEATURES = {kind.name: kind for kind in KINDS}
 _ALL = {**FEATURES, Moves.name: Moves, Compaction.name: Compaction}
