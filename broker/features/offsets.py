@@ -67,6 +67,7 @@ from broker.server.request import IsLogical, Typed, client_of, later, success
 from trimq.errors import ProtocolError
 from trimq.message.names import LOGICAL_GROUP, RETRY_PREFIX
 from trimq.remoting.server import Connection
+from trimq.wire.body.fastjson import bare_keys
 from trimq.wire.body.heartbeat import MQ, ConsumerIdList
 from trimq.wire.body.running import reset_body
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -365,6 +366,8 @@ class OffsetResets(Feature):
 def _command(group: str, topic: str, table: Mapping[MQ, int], timestamp: int, member: Consumer | None) -> Command:
     header = ResetClientHeader(topic=topic, group=group, timestamp=timestamp)
     body = reset_body(table, member.language if member is not None else OURS)
+    if member is None or member.language == "JAVA":  # Java, Go and trimq all read this form
+        body = bare_keys(body)
     return Command(code=RequestCode.RESET_CONSUMER_CLIENT_OFFSET, ext=header.to_ext(), body=body)
 
 

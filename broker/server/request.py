@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING
 from broker.log.requests import Answer, Refused
 from trimq.remoting.listening import host_of, is_local
 from trimq.remoting.server import ReplyTo
-from trimq.wire.codes import ResponseCode, SerializeType
+from trimq.wire.body.fastjson import bare_keys
+from trimq.wire.codes import LanguageCode, RequestCode, ResponseCode, SerializeType
 from trimq.wire.command import Command, encode_response
 from trimq.wire.requests import Request as Typed
 
@@ -59,6 +60,21 @@ def client_of(reply: ReplyTo) -> Client | None:
     return found if isinstance(found, Client) else None
 
 
+_KEYED_BY_QUEUE = frozenset(
+    {
+        RequestCode.GET_TOPIC_STATS_INFO,
+        RequestCode.GET_CONSUME_STATS,
+        RequestCode.INVOKE_BROKER_TO_RESET_OFFSET,
+        RequestCode.INVOKE_BROKER_TO_GET_CONSUMER_STATUS,
+        RequestCode.GET_CONSUMER_RUNNING_INFO,
+        RequestCode.GET_BROKER_CONSUME_STATS,
+    }
+)
+"""Requests whose responses have tables keyed by queues."""
+_V5_3_LAST = 492
+"""Version ordinal after which RocketMQ's Java libraries read bodies with fastjson2."""
+
+
 @dataclass(slots=True, eq=False)
 class Request:
     """A decoded request and where its answer goes."""
@@ -86,11 +102,12 @@ class Request:
         return Answer(self.reply, command.opaque, command.serialize, command.is_oneway, "pid" in command.ext, ok_frame)
 
     def success(self, ext: Mapping[str, str] = NO_EXT, *, body: bytes = b"", remark: str = "") -> bytes:
-        command = self.command
-        return encode_response(command.opaque, command.serialize, ResponseCode.SUCCESS, ext, remark, body)
+        return self.answer(ResponseCode.SUCCESS, remark, ext, body=body)
 
     def answer(self, code: int, remark: str, ext: Mapping[str, str] = NO_EXT, *, body: bytes = b"") -> bytes:
         command = self.command
+        if command.code in _KEYED_BY_QUEUE and command.language == LanguageCode.JAVA and command.version > _V5_3_LAST:
+            body = bare_keys(body)
         return encode_response(command.opaque, command.serialize, code, ext, remark, body)
 
 

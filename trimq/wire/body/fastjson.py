@@ -23,7 +23,7 @@ import msgspec
 from trimq.errors import ProtocolError
 from trimq.wire.header_json import DECODE_ERRORS
 
-__all__ = ["Value", "is_standard", "object_key", "parse"]
+__all__ = ["Value", "bare_keys", "is_standard", "object_key", "parse"]
 
 Value = dict[str, "Value"] | list["Value"] | str | int | float | bool | None
 
@@ -34,6 +34,8 @@ _MAX_REPEATED: Final = 200_000
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
 _NUMBER: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?([eE][+-]?[0-9]+)?", re.ASCII)
 _STRING: Final = re.compile(r'"(?:[^"\\\x00-\x1f]|\\.)*"')
+_STRING_OR_KEY: Final = re.compile(rb'("(?:[^"\\]++|\\.)*+(?:"|\\?\Z))(:)?', re.DOTALL)
+_QUEUE_FIELDS: Final = {"brokerName", "queueId", "topic"}
 _NAME: Final = re.compile(r"[A-Za-z_$][A-Za-z0-9_$]*", re.ASCII)
 _PATH_STEP: Final = re.compile(r"\.([^.\[\]]+)|\[([0-9]{1,6})\]")
 _WORDS: Final[dict[str, Value]] = {"true": True, "false": False, "null": None}
@@ -58,6 +60,24 @@ def is_standard(data: bytes) -> bool:
     except DECODE_ERRORS:
         return False
     return b'"$ref"' not in data
+
+
+def bare_keys(body: bytes) -> bytes:
+    """Rewrite keys that are strings holding a queue's JSON as bare objects, the only form that fastjson2 reads.
+
+    The result is not standard JSON. Everything else in the body stays as it is.
+    """
+
+    def rewrite(token: re.Match[bytes]) -> bytes:
+        if token[2] is None or not token[1].startswith(b'"{'):
+            return token[0]
+        try:
+            key = msgspec.json.decode(msgspec.json.decode(token[1], type=str))
+        except DECODE_ERRORS:
+            return token[0]
+        return msgspec.json.encode(key) + token[2] if key.keys() == _QUEUE_FIELDS else token[0]
+
+    return _STRING_OR_KEY.sub(rewrite, body)
 
 
 def object_key(value: object) -> str:

@@ -3,7 +3,8 @@
 Answers of codes 202, 203, 208, 303, 308, 315, 317, 321, 328, 907 and 1007. Names are Java's.
 
 Some tables are keyed by a queue. Such a key is written as a string that holds the queue's JSON: strictly valid, and
-Java reads it. Real Java servers write the raw object; `fastjson` turns both into the same text.
+Java reads it up to 5.3. Later versions need the bare object that Java servers write (`fastjson.bare_keys`). Both forms
+are read.
 """
 
 # ruff: noqa: RUF012  (msgspec gives each value a default list or dict of its own)
