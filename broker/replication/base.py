@@ -302,6 +302,8 @@ class ReplicaStatus:
     """Its last role events, oldest first."""
     leader_commit: int = 0
     """The commit index that a leader last announced to this replica."""
+    diverged: tuple[tuple[str, int], ...] = ()
+    """Files in its store with messages that only this replica had, and how many each holds."""
 
 
 @dataclass(frozen=True, slots=True)

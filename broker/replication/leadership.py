@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import enum
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
@@ -428,6 +428,7 @@ def replica_status(
     visible: int,
     failure: str,
     parted: bool,
+    diverged: Mapping[str, int],
     strategy: str,
 ) -> ReplicaStatus:
     """Put together what the parts know."""
@@ -457,6 +458,7 @@ def replica_status(
         rank=group.settings.own.rank if group is not None else -1,
         history=history,
         leader_commit=core.leader_commit if core is not None else 0,
+        diverged=tuple(sorted(diverged.items())),
     )
 
 

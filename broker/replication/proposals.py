@@ -37,6 +37,7 @@ from broker.replication.master_slave.master import Master, put_status
 from broker.replication.master_slave.rules import GroupRules, HaConfig
 from broker.replication.master_slave.suspect_log import Trust
 from broker.replication.storage import ReplicatedStore
+from broker.store.commit_mark import CommitMark
 from raft.core import RaftCore
 from raft.core.types import EntryLike
 from raft.core.types import Role as CoreRole
@@ -68,6 +69,7 @@ class Proposals:
     ) -> None:
         self.receipts = receipts
         self.group: RaftGroup | None = None
+        self.mark = CommitMark()
         self.draining = False
         self.commit = 0
         """Index of the newest entry that is known to be committed."""
@@ -208,6 +210,7 @@ class Proposals:
 
     def respond(self, core: RaftCore) -> None:
         """Respond for the entries that the core's marks have passed."""
+        self._mark_commit(core)
         committed = core.commit != self.commit
         if committed or not core.plain:
             self._note_commit(core)
@@ -222,6 +225,13 @@ class Proposals:
             and self._tasks is not None
         ):
             self._tasks.start_soon(self._trust.prove())
+
+    def _mark_commit(self, core: RaftCore) -> None:
+        index = min(core.commit, core.log.durable)
+        if index > self.mark.index and not core.alone and core.rules.keeps_committed(core):
+            entry = core.entry_id(index)
+            if entry is not None:
+                self.mark.advance(index, entry.term, entry.crc)
 
     def begin(self, core: RaftCore) -> None:
         """A core began its work; no answer is due."""

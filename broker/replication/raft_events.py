@@ -24,6 +24,7 @@ from broker.replication.config import (
     SWEEP_S,
     GroupConfig,
 )
+from broker.replication.diverged import DivergedMessages
 from broker.replication.leadership import Leading, Moved, Proof, Standing, end_of
 from broker.replication.master_slave.master import Master
 from broker.replication.master_slave.promotion import moved
@@ -122,7 +123,8 @@ class GroupTurns:
         )
         self.respond = self.proposals.respond
         self.advanced = self.proposals.advanced
-        self.rewinding = Rewinding(config.group, store.log, fs)
+        self.diverged = DivergedMessages(config.group, store.log, fs, forwarder, lambda: self.standing.hint.leader_id)
+        self.rewinding = Rewinding(config.group, store.log, fs, self.diverged)
         self._source = source
         self._forwarder = forwarder
         self._configured = config.strategy

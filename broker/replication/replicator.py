@@ -47,13 +47,14 @@ from broker.replication.forwarding import Forwarder
 from broker.replication.leadership import group_replicas, replica_status
 from broker.replication.master_slave.promotion import Promotion, StrategyMoves, promote
 from broker.replication.master_slave.rules import RAFT, SYNC, GroupRules, detail_of
-from broker.replication.master_slave.suspect_log import Trust, trust_log
+from broker.replication.master_slave.suspect_log import Trust, TrustRefused, trust_log
 from broker.replication.member_changes import MemberChanges
 from broker.replication.membership import FORMING_TERM, GroupDetail
 from broker.replication.raft_events import GroupTurns
 from broker.replication.repair import Mending
 from broker.replication.storage import ReplicatedStore, open_raft_storage
-from broker.store.errors import StoreRefused
+from broker.store.commit_mark import open_commit_mark
+from broker.store.errors import StoreError, StoreRefused
 from broker.store.fs import FileSystem
 from raft.core import RaftCore
 from raft.core.types import Member, Membership
@@ -300,6 +301,7 @@ class RaftReplicator:
             visible=self.visible(),
             failure=self._failure,
             parted=self._turns.trust.parted,
+            diverged=self._turns.diverged.files,
             strategy=self.strategy,
         )
 
@@ -392,11 +394,11 @@ class RaftReplicator:
             turns,
             self._rng,
             founds=lambda: self.may_found,
-            commit=lambda: self.proposals.commit,
+            commit=lambda: max(self.proposals.commit, self.proposals.mark.index),
             serves=lambda: turns.serves or not turns.plain,
             took=self.disk_writes.add,
         )
-        async with opened as (group, mending):
+        async with open_commit_mark(self._fs, self._store.log) as self.proposals.mark, opened as (group, mending):
             self._node.on_late.append(self.late.add)
             try:
                 async with trio.open_nursery() as nursery:
@@ -406,6 +408,7 @@ class RaftReplicator:
                     await nursery.start(self.proposals.run)
                     await nursery.start(group.run)
                     nursery.start_soon(self.forwarder.run)
+                    nursery.start_soon(turns.diverged.run, lambda: turns.trust.parted)
                     if group.members.alone and self._store.log.fault is None:
                         with trio.move_on_after(LONE_START_S):
                             await self._until_ready()
@@ -457,9 +460,24 @@ class RaftReplicator:
         Returns what may be lost. Raises TrustRefused.
         """
         turns = self._turns
+        unsaved = accept_loss and turns.trust.parted and not await self._save_diverged()
         lost = await trust_log(self._check_alive(), turns.trust, turns.replace_log, accept_loss=accept_loss)
+        if unsaved:
+            lost += ". They were not saved: the leader runs an earlier version"
         log.warning("a loss is accepted by an operator's word", extra={"group": self.config.group, "may_lose": lost})
         return lost
+
+    async def _save_diverged(self) -> bool:
+        """Before a parted log is given up. False: the leader is too old to be queried. Raises TrustRefused."""
+        try:
+            if await self._turns.diverged.save_fork():
+                return True
+        except (OSError, StoreError, LookupError) as error:
+            raise TrustRefused(f"the messages that only {self.node_id} has cannot be saved: {error}") from None
+        leader = self.leader.leader_id
+        if leader and self.reachable(leader) and leader not in self.forwarder.receipt_peers():
+            return False
+        raise TrustRefused(f"{self.node_id} needs a leader to find the messages that only it has: try again")
 
     def admit_slave(self, member: Member) -> str:
         """A slave asks to join. Master only; returns the peer address to follow. Raises NotLeader, JoinRefused."""

@@ -114,6 +114,15 @@ class Allocating(Protocol):
         ...
 
 
+@runtime_checkable
+class ImmediateFile(Protocol):
+    """A file that takes a few bytes without a thread."""
+
+    def write_now(self, at: int, data: bytes) -> None:
+        """Write into the page cache, from the event loop. Raises `OSError`."""
+        ...
+
+
 class FileSystem(Protocol):
     """The directory tree of one store."""
 
@@ -403,6 +412,12 @@ class _RealFile:
     def begin_write(self, at: int, parts: Sequence[bytes], done: Done, *, sync: bool = True) -> None:
         """See `PromptFile`."""
         self._writable().begin(at, parts, done, sync=sync)
+
+    def write_now(self, at: int, data: bytes) -> None:
+        """See `ImmediateFile`."""
+        if self._closed:
+            raise _closed(self._path)
+        os.pwrite(self._fd, data, at)
 
     async def pread(self, at: int, size: int) -> bytes:
         if self._closed:

@@ -463,6 +463,15 @@ class _MemoryFile:
                 self._fault = error.errno or errno.EIO
             raise
 
+    def write_now(self, at: int, data: bytes) -> None:
+        """See `ImmediateFile`."""
+        self._check()
+        self._fs._alive()
+        pending = self._inode.pending
+        if pending and isinstance(pending[-1], _Write) and (pending[-1].at, len(pending[-1].data)) == (at, len(data)):
+            pending.pop()  # a file that is never synced must not collect its versions
+        self._put(at, data)
+
     async def pread(self, at: int, size: int) -> bytes:
         if self._closed:
             raise OSError(errno.EBADF, f"{self._path} is closed")

@@ -50,7 +50,8 @@ def test_every_admin_command_takes_a_name_server_and_prints_json() -> None:
     for path, command in commands(main):
         if path[:1] == ("admin",) and not isinstance(command, click.Group):
             options = {option for parameter in command.params for option in parameter.opts}
-            assert {"-n", "--namesrv", "--json"} <= options, path
+            reads_a_file = path == ("admin", "diverged", "list")
+            assert ({"--json"} if reads_a_file else {"-n", "--namesrv", "--json"}) <= options, path
 
 
 def test_help_imports_nothing_heavy() -> None:

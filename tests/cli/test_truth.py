@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
@@ -181,8 +181,10 @@ def ours(form: str, words: list[str], partly: bool = False) -> str:
     return json.dumps(json.loads(result.stdout)) if form == "json" else result.stdout
 
 
-async def walk(store: Path, form: str, ask: Callable[[str, list[str]], str] = ours) -> None:
-    """Take all steps at a broker of its own; as text those that `form` does not have."""
+async def walk(
+    store: Path, form: str, ask: Callable[[str, list[str]], str] = ours, *, commands: Container[str] | None = None
+) -> None:
+    """Take all steps at a broker of its own; as text those that `form` does not have, or that are not in `commands`."""
     config = BrokerConfig(
         cluster_name="C",
         broker_name="b",
@@ -217,7 +219,8 @@ async def walk(store: Path, form: str, ask: Callable[[str, list[str]], str] = ou
         }
         nursery.start_soon(consume, mq)
         for step in STEPS:
-            chosen = form if getattr(step, form) is not None else "text"
+            available = commands is None or step.line.split()[0] in commands
+            chosen = form if available and getattr(step, form) is not None else "text"
             words = [*shlex.split(step.line.format(**known)), "-n", server.namesrv]
             expected, until = getattr(step, chosen).format(**known), trio.current_time() + HANG_S * step.soon
             while not says(output := await trio.to_thread.run_sync(ask, chosen, words), expected):
@@ -241,6 +244,6 @@ def test_every_command_tells_the_truth(form: str, tmp_path: Path, monkeypatch: p
 
 def test_no_command_is_left_out() -> None:
     names = [path for path, found in commands(admin) if not isinstance(found, click.Group)]
-    names = [path for path in names if path[0] not in ("group", "topic")]  # these need several brokers
+    names = [path for path in names if path[0] not in ("group", "topic", "diverged")]  # these need several brokers
     asked = {tuple(step.line.split()[:count]) for step in STEPS for count in (1, 2)}
     assert not set(names) - asked

@@ -259,6 +259,12 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
     set_clock = "keep its clock by NTP (chronyc tracking): delays, retention and consumers' start times follow it"
     usual = median(machine.ahead_ms for machine in machines) if machines else 0
     for machine in machines:
+        if diverged := int(machine.figures.get("divergedMessages", 0)):
+            yield Finding(
+                f"{machine.name} has messages that its group lost",
+                f"{diverged:,} committed messages are saved in its store: {machine.figures.get('divergedFiles', '')}",
+                f"on that machine: trimq admin diverged resend FILE -g {machine.group}, then delete the file",
+            )
         moved = int(machine.figures.get("clockMovedMs", 0))
         if abs(moved) > CLOCK_MS:
             seen = (

@@ -198,6 +198,8 @@ class BrokerAdmin:
         figures = {
             "trimqVersion": parts.version,
             "clockMs": str(now),
+            "divergedMessages": str(sum(count for _, count in status.diverged)),
+            "divergedFiles": " ".join(path for path, _ in status.diverged),
             "clockMovedMs": str(round(now - parts.started_ms - passed_ms)),
             "brokerVersionDesc": VERSION_NAME,
             "brokerVersion": str(VERSION),

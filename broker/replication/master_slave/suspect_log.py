@@ -48,6 +48,7 @@ from raft.core.types import Health, Refused
 from raft.group import RaftGroup
 
 if TYPE_CHECKING:
+    from broker.replication.diverged import DivergedMessages
     from broker.replication.master_slave.rules import GroupRules
     from broker.store.commit_log import CommitLog
     from broker.store.entry import EntryId
@@ -181,8 +182,9 @@ def may_be_lost(core: RaftCore) -> str:
 class Rewinding:
     """Does it for a replica that runs: at most once, since the replica is opened anew afterwards."""
 
-    def __init__(self, group: str, commit_log: CommitLog, fs: FileSystem) -> None:
+    def __init__(self, group: str, commit_log: CommitLog, fs: FileSystem, diverged: DivergedMessages) -> None:
         self.begun = False
+        self._diverged = diverged
         self._name = group
         self._log = commit_log
         self._fs = fs
@@ -194,6 +196,7 @@ class Rewinding:
             extra={"group": self._name, "after": to.index, "last": self._log.last.index},
         )
         await group.hold()
+        await self._diverged.save_after(to.index)
         await rewind_store(self._log, self._fs, EntryId(to.index, to.term, to.crc, to.end))
         raise ReopenPlanned(f"taken back to entry {to.index}, where the master's log goes another way; opened anew")
 

@@ -129,6 +129,7 @@ command = _Admin(
         "consumerGroupList": Entry("trimq.cli.admin.consumer:list_groups", "All consumer groups."),
         "topic": Entry("trimq.cli.admin.spread:topic", "Logical queues: create, spread over replica groups, move."),
         "group": Entry("trimq.cli.admin.group:command", "Replica groups: members, leaders, new groups, strategy."),
+        "diverged": Entry("trimq.cli.admin.diverged:diverged", "Messages that a group lost and a replica saved."),
         "dlq": Entry("trimq.cli.admin.dlq:dlq", "Dead letters: list, show, redrive, edit."),
         "cut": Entry("trimq.cli.admin.consumer:cut", "Named places in the log: create, list, show, replay, delete."),
         "schedule": Entry("trimq.cli.admin.message:schedule", "Repeating messages: set, list, cancel."),

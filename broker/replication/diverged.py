@@ -1,0 +1,163 @@
+"""Saves the messages that this replica committed and its group does not have.
+
+That happens when a Raft group went on without them (decision 17, or `trust-log --accept-loss`), and when a former
+master returns with messages that no slave had. They are copied to `diverged/TERM-INDEX-COUNT.records` in the store
+before the log is replaced or truncated: message records back to back, which `trimq admin diverged` lists and resends.
+The replica reports each file until an operator deletes it.
+
+A Raft replica finds the point where its log forks from the group's by a binary search at the leader:
+
+    [PROBE, index, header CRC]
+    [MATCH, index, does the leader's log hold that entry?]
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from broker.store.errors import StoreError
+from raft.codec import CodecError
+
+if TYPE_CHECKING:
+    from broker.replication.forwarding import Forwarder
+    from broker.store.commit_log import CommitLog
+    from broker.store.fs import FileSystem
+
+__all__ = ["DIRECTORY", "DivergedMessages"]
+
+log = logging.getLogger(__name__)
+
+DIRECTORY: Final = "diverged"
+PROBE: Final = 9
+MATCH: Final = 10
+
+_NAME: Final = re.compile(r"(\d+-\d+)-(\d+)\.records")
+_POLL_S: Final = 1.0
+_PROBE_TIMEOUT_S: Final = 2.0
+_READ_BYTES: Final = 1 << 20
+
+
+class DivergedMessages:
+    """One per replica."""
+
+    def __init__(
+        self, group: str, commit_log: CommitLog, fs: FileSystem, forwarder: Forwarder, leader: Callable[[], str]
+    ) -> None:
+        self.files: dict[str, int] = {}
+        """Path within the store → number of messages."""
+        self._group = group
+        self._log = commit_log
+        self._fs = fs
+        self._forwarder = forwarder
+        self._leader = leader
+        self._saved = False
+        """The present log has been saved."""
+        self._saving = trio.Lock()
+        self._probed = 0
+        self._matches: bool | None = None
+        self._responded = trio.Event()
+        forwarder.channels[PROBE] = self._on_probe
+        forwarder.channels[MATCH] = self._on_match
+
+    async def run(self, parted: Callable[[], bool]) -> None:
+        """Save the log once it turns out to be of another history, and notice deleted files. Runs until cancelled."""
+        listed = False
+        while True:
+            try:
+                if self.files or not listed:
+                    await self._list()
+                    listed = True
+                if parted():
+                    await self.save_fork()
+            except (OSError, StoreError, LookupError) as error:
+                log.warning("diverged messages cannot be saved or listed", extra={"error": str(error)})
+                await trio.sleep(30 * _POLL_S)
+            await trio.sleep(_POLL_S)
+
+    async def save_fork(self) -> bool:
+        """Save all that the leader's log lacks. False: no leader can be queried. Raises OSError, StoreError."""
+        async with self._saving:
+            if self._saved:
+                return True
+            shared, lacking = self._log.first_index - 1, self._log.last.index + 1
+            while lacking - shared > 1:
+                middle = (shared + lacking) // 2
+                matches = await self._probe(middle)
+                if matches is None:
+                    return False
+                shared, lacking = (middle, lacking) if matches else (shared, middle)
+            await self.save_after(shared)
+            return True
+
+    async def save_after(self, index: int) -> None:
+        """Durably save the messages of the entries after `index`. Raises OSError, StoreError."""
+        fs, last = self._fs, self._log.last
+        await fs.mkdir(DIRECTORY)
+        temporary = f"{DIRECTORY}/saving.tmp"
+        file = await fs.open(temporary, create=True)
+        size = count = 0
+        try:
+            await file.truncate(0)
+            while index < last.index:
+                entries = await self._log.read(index + 1, _READ_BYTES)
+                records = b"".join(entry.records for entry in entries)
+                await file.write(size, [records], sync=False)
+                size += len(records)
+                count += sum(entry.record_count for entry in entries)
+                index = entries[-1].index
+            await file.sync()
+        finally:
+            with trio.CancelScope(shield=True):  # waits for the disk only
+                await file.aclose()
+        if count:
+            path = f"{DIRECTORY}/{last.term}-{last.index}-{count}.records"
+            await fs.rename(temporary, path)
+            await fs.sync_dir(DIRECTORY)
+            await fs.sync_dir("")
+            self.files[path] = count
+            log.error(
+                "messages that only this replica has were saved",
+                extra={"group": self._group, "messages": count, "file": path},
+            )
+        else:
+            await fs.unlink(temporary)
+        self._saved = True
+
+    async def _list(self) -> None:
+        async with self._saving:
+            try:
+                names = await self._fs.listdir(DIRECTORY)
+            except FileNotFoundError:
+                names = []
+            self.files = {f"{DIRECTORY}/{name}": int(found[2]) for name in names if (found := _NAME.fullmatch(name))}
+
+    async def _probe(self, index: int) -> bool | None:
+        leader, entry = self._leader(), self._log.entry_id(index)
+        self._probed, self._matches, self._responded = index, None, trio.Event()
+        if entry is None or leader not in self._forwarder.receipt_peers():
+            return None
+        if self._forwarder.send(leader, [PROBE, index, entry.crc]):
+            with trio.move_on_after(_PROBE_TIMEOUT_S):
+                await self._responded.wait()
+        return self._matches
+
+    def _on_probe(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
+        if [*map(type, fields)] != [int, int, int]:
+            raise CodecError("a probe for an entry is malformed")
+        _, index, crc = fields
+        entry = self._log.entry_id(index)
+        # An entry that has expired here cannot be compared. Its messages would have expired with it.
+        matches = index < self._log.first_index if entry is None else entry.crc == crc
+        self._forwarder.send(node_id, [MATCH, index, matches])
+
+    def _on_match(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
+        if [*map(type, fields)] != [int, int, bool]:
+            raise CodecError("the response to a probe is malformed")
+        if fields[1] == self._probed:
+            self._matches = fields[2]
+            self._responded.set()

@@ -1,0 +1,63 @@
+"""The newest entry that this replica knew to be committed, kept across a crash of the process.
+
+The log names an entry as committed only in a later entry, so after a crash the last acknowledged entries look like an
+uncommitted tail. Raft does not need to know better. But if the group has meanwhile lost them (decision 17), the replica
+would truncate the only copy without noticing. With this mark it reports the divergence instead.
+
+The mark is written to the page cache and never synced. It counts only if the log still holds that very entry, so a
+missing, stale or torn mark is harmless.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from broker.store.fs import File, FileSystem, ImmediateFile
+
+if TYPE_CHECKING:
+    from broker.store.commit_log import CommitLog
+
+__all__ = ["CommitMark", "open_commit_mark"]
+
+PATH: Final = "committed"
+_MARK: Final = struct.Struct(">QQI")
+"""Index, term and header CRC of the entry."""
+
+
+class CommitMark:
+    def __init__(self, write: Callable[[int, bytes], None] | None = None) -> None:
+        self.index = 0
+        """0: there is no valid mark."""
+        self._write = write
+
+    def advance(self, index: int, term: int, crc: int) -> None:
+        self.index = index
+        if self._write is not None:
+            with suppress(OSError):  # the log's own writes report a failing disk
+                self._write(0, _MARK.pack(index, term, crc))
+
+
+@asynccontextmanager
+async def open_commit_mark(fs: FileSystem, log: CommitLog) -> AsyncIterator[CommitMark]:
+    """Never fails: a replica on a full or failing disk starts without a mark."""
+    file: File | None = None
+    mark = CommitMark()
+    try:
+        with suppress(OSError, struct.error):
+            file = await fs.open(PATH, create=True)
+            if isinstance(file, ImmediateFile):
+                mark = CommitMark(file.write_now)
+            marked, term, crc = _MARK.unpack(await file.pread(0, _MARK.size))
+            entry = log.entry_id(marked)
+            if entry is not None and (entry.term, entry.crc) == (term, crc):
+                mark.index = marked
+        yield mark
+    finally:
+        if file is not None:
+            with trio.CancelScope(shield=True):  # waits for the disk only
+                await file.aclose()

@@ -1,0 +1,117 @@
+"""A replica returns with acknowledged messages that its group has lost."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64decode
+from pathlib import Path
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+import trimq
+from broker.config import Strategy
+from broker.store.fs import read_whole
+from tests.broker.cluster import in_sync, open_master_slave, until
+from tests.broker.support import open_user
+from tests.cli.site import Site, open_site
+from tests.replication.raft_cluster import bring_back, copy_of
+from trimq.message.record import unpack_records
+
+pytestmark = pytest.mark.trio
+
+QUEUE = trimq.Queue("T", "broker-a", 0)
+
+
+async def bodies(site: Site) -> list[bytes]:
+    async with site.connect() as mq, mq.pull() as reader:
+        return [message.body for message in (await reader.read(QUEUE, 2, max=32, wait=0.0)).messages]
+
+
+async def test_the_last_acknowledged_message_of_a_lost_leader_is_reported_saved_and_resent(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_site(monkeypatch, autojump_clock) as site:
+        witness = await site.a.ready()
+        restored, absent = site.a.followers()
+        name, disk = f"n{witness.number}", site.world.disk(f"n{witness.number}/broker-a")
+        backup = copy_of(site.world.disk(f"n{restored.number}/broker-a"))
+        await absent.kill()
+        async with open_user(site.world, witness.replica().address) as user:
+            assert (await user.send("T", b"acknowledged \xff", props={"UNIQ_KEY": "LOST", "KEYS": "k"})).code == 0
+            await witness.kill()
+        await restored.kill()
+        bring_back(site.world.disk(f"n{restored.number}/broker-a"), backup)
+        await restored.start()
+        await absent.start()
+        await site.a.ready()
+        await witness.start()
+        await trio.sleep(5)
+
+        doctor = await site.run("doctor")
+        assert doctor.exit_code == 1
+        assert f"{name} (broker-a) has messages that its group lost" in doctor.output
+        assert "messages that only this replica has were saved" in caplog.text
+
+        await site.succeed(f"admin group trust-log -g broker-a -r {name} --accept-loss")
+        await trio.sleep(10)
+        assert await bodies(site) == []
+        ((path, count),) = witness.replica().replicator.status().diverged
+        assert count == 1, "the file outlives the log that it was taken from"
+
+        file = tmp_path / "saved.records"
+        await trio.Path(file).write_bytes(await read_whole(disk, path))
+        (listed,) = json.loads(await site.succeed(f"admin diverged list {file} --json"))
+        assert (listed["id"], b64decode(listed["body_base64"])) == ("LOST", b"acknowledged \xff")
+        assert "LOST" in await site.succeed(f"admin diverged list {file}")
+        assert "1 messages resent" in await site.succeed(f"admin diverged resend {file} -g broker-a")
+        assert await bodies(site) == [b"acknowledged \xff"]
+
+        await disk.unlink(path)
+        await trio.sleep(2)
+        assert "its group lost" not in (await site.run("doctor")).output
+
+        await trio.Path(file).write_bytes(b"not records")
+        assert (await site.run(f"admin diverged list {file}")).exit_code == 1
+
+
+async def test_an_unacknowledged_tail_is_no_divergence(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock
+) -> None:
+    async with open_site(monkeypatch, autojump_clock) as site:
+        leader, followers = await site.a.ready(), site.a.followers()
+        for node in followers:
+            await node.kill()
+        async with open_user(site.world, leader.replica().address) as user:
+            with trio.move_on_after(0.2):
+                await user.send("T", b"never acknowledged")
+        await leader.kill()
+        for node in followers:
+            await node.start()
+        await site.a.ready()
+        await leader.start()
+        await trio.sleep(5)
+        status = leader.replica().replicator.status()
+        assert (status.detail, status.diverged) == ("", ())
+        assert await bodies(site) == []
+
+
+async def test_a_former_master_saves_the_messages_that_no_slave_had(autojump_clock: MockClock) -> None:
+    async with open_master_slave(Strategy.ASYNC, slaves=1) as cluster:
+        master, slave = cluster.nodes
+        async with open_user(cluster.world, master.replica().address) as user:
+            assert (await user.send("T", b"shared")).code == 0
+            await trio.sleep(1)
+            await slave.kill()
+            for body in (b"alone 1", b"alone 2"):
+                assert (await user.send("T", body)).code == 0
+        await master.kill()
+        await slave.start()
+        await trio.sleep(1)
+        await slave.replica().replicator.promote(force=True)
+        await master.start()
+        await until(lambda: len(in_sync(cluster)) == 2, 60)
+        ((path, _),) = master.replica().replicator.status().diverged
+        saved = unpack_records(await read_whole(cluster.world.disk("n0/broker-a"), path))
+        assert [bytes(record.body) for record in saved] == [b"alone 1", b"alone 2"]

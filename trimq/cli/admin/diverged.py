@@ -1,0 +1,116 @@
+"""`trimq admin diverged`: list and resend the messages that a replica saved because its group had lost them."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import groupby
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async, utc
+from trimq.errors import RecordError
+from trimq.message import names, properties
+from trimq.message.record import Record, unpack_records
+
+if TYPE_CHECKING:
+    from trimq import Queue
+
+__all__ = ["diverged"]
+
+_DELAYED = frozenset({b"SCHEDULE_TOPIC_XXXX", b"rmq_sys_wheel_timer"})
+_BODY_SHOWN = 40
+
+file_argument: Callable[[Any], Any] = click.argument(
+    "file", type=click.Path(path_type=Path, exists=True, dir_okay=False)
+)
+
+
+@click.group("diverged")
+def diverged() -> None:
+    """Messages that a replica saved because its group lost them: list, resend."""
+
+
+def _read(file: Path) -> list[Record]:
+    try:
+        return unpack_records(file.read_bytes())
+    except (OSError, RecordError) as error:
+        fail(f"{file} is not a readable file of diverged messages: {error}")
+
+
+@diverged.command("list")
+@file_argument
+@json_option
+def list_messages(file: Path, as_json: bool) -> None:
+    """The messages in FILE, from the folder diverged/ of a broker's store."""
+    from trimq.backup.restore import contents, unique_id
+
+    records = _read(file)
+    if as_json:
+        print_json(
+            [
+                {
+                    "topic": record.topic.decode(),
+                    "queue": record.queue_id,
+                    "id": unique_id(record),
+                    "stored": utc(record.store_ms),
+                    "properties": properties.parse(record.properties),
+                    "body_base64": b64encode(contents(record)[0]).decode(),
+                }
+                for record in records
+            ]
+        )
+        return
+    rows = [
+        (
+            record.topic.decode(),
+            record.queue_id,
+            unique_id(record),
+            utc(record.store_ms),
+            contents(record)[0][:_BODY_SHOWN].decode(errors="backslashreplace"),
+        )
+        for record in records
+    ]
+    print_table(["topic", "queue", "id", "stored", "body"], rows)
+
+
+@diverged.command("resend")
+@file_argument
+@namesrv_option
+@click.option("-g", "--group", required=True, help="The replica group whose store FILE is from.")
+@json_option
+def resend(file: Path, namesrv: str, group: str, as_json: bool) -> None:
+    """Send the messages in FILE to their queues again, with their ids. Each run stores them once more."""
+    run_async(partial(_resend, _read(file), namesrv, group, as_json))
+
+
+def _target(record: Record, group: str) -> tuple[Queue, bool] | None:
+    """Its queue, and whether it is still delayed. None for the broker's own records, which no client may send."""
+    from trimq import Queue
+    from trimq.backup.waiting import destination
+
+    delayed = record.topic in _DELAYED
+    queue = destination(record, group) if delayed else Queue(record.topic.decode(), group, record.queue_id)
+    return None if names.is_reserved(queue.topic) or names.is_derived(queue.topic) else (queue, delayed)
+
+
+async def _resend(records: Sequence[Record], namesrv: str, group: str, as_json: bool) -> None:
+    from trimq.backup.restore import OPTIONS, Copy
+    from trimq.client.client import connect
+    from trimq.client.producer import open_producer
+
+    resent = 0
+    async with connect(namesrv) as mq, open_producer(mq.instance, OPTIONS) as producer:
+        for target, run in groupby(records, partial(_target, group=group)):
+            if target is not None:
+                resent += len(await Copy(producer, target[0]).put(list(run), delayed=target[1]))
+    skipped = len(records) - resent
+    if as_json:
+        print_json({"resent": resent, "skipped": skipped})
+    else:
+        click.echo(f"{resent:,} messages resent")
+    if skipped:
+        fail(f"{skipped:,} records of retries, transactions or other system topics were not resent: see diverged list")
