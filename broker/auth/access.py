@@ -164,7 +164,7 @@ class Access:
         try:
             self.check(command, peer, right)
         except Refused as refusal:
-            return refusal
+            return refusal.with_traceback(None)  # else a reference cycle keeps the request until a collection
         except ProtocolError as error:
             return Refused(ResponseCode.SYSTEM_ERROR, f"bad header or body: {error}")
         return None

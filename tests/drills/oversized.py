@@ -2,7 +2,7 @@
 
 `python -m tests.drills.oversized` runs a broker and a name server in one process, once without accounts and once with
 them. The servers record the most CPU time that one step of a task took. Exit status 1: a request was served, a step
-took more than 100 ms, or memory was still growing in the last of three rounds.
+took more than 100 ms, or memory was still growing in the second half of the rounds.
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ from trimq.wire.command import Command, decode, encode
 MIB = 1 << 20
 MEMORY_CAP = 1024 * MIB
 STALL_MAX_MS = 100
+ROUNDS = 12
 GROWTH_MAX = 32 * MIB
-"""Between the ends of the first and the last round: the allocator keeps a freed frame or two."""
+"""Over the second half of the rounds: the allocator keeps a freed frame or two."""
 
 
 class Stalls(trio.abc.Instrument):
@@ -161,7 +162,7 @@ def drill(*, accounts: bool) -> bool:
                 stall_ms()
                 served, stalls, resident = set(), dict.fromkeys(cases, 0.0), []
                 resident.append(psutil.Process(server.pid).memory_info().rss)
-                for _ in range(3):
+                for _ in range(ROUNDS):
                     for name, refused in cases.items():
                         if not refused():
                             served.add(name)
@@ -175,7 +176,7 @@ def drill(*, accounts: bool) -> bool:
     longest = sorted(stalls.items(), key=lambda each: -each[1])
     print("  longest stalls:", ", ".join(f"{name} {ms:.0f} ms" for name, ms in longest[:6]))
     print("  resident MiB, at the start and after each round:", *(each // MIB for each in resident))
-    return not served and longest[0][1] <= STALL_MAX_MS and resident[-1] - resident[1] <= GROWTH_MAX
+    return not served and longest[0][1] <= STALL_MAX_MS and resident[-1] - resident[ROUNDS // 2] <= GROWTH_MAX
 
 
 if __name__ == "__main__":

@@ -528,6 +528,7 @@ class GrpcConnection:
         call.over = True
         self._drop_begun(call)
         self._tell(self._service.on_over, call, delivered=delivered)
+        call.data = None  # it refers back to the call
 
     # --- sending
 
@@ -652,4 +653,5 @@ class GrpcConnection:
             self._forget(call, delivered=False)
         self._server.released(self._link, self.held_bytes)
         self.held_bytes = 0
+        self._early, self._gone = [], []
         self._tell(self._service.on_closed, self)

@@ -616,6 +616,7 @@ class RemotingServer:
             self.released(conn, conn._outbox.clear() + conn.decoder.pending_bytes)
             log.debug("connection closed", extra={"peer": conn.peer, "reason": conn.close_reason})
             self._tell_closed(conn)
+            conn.grpc = None  # a reference cycle would keep its buffers until the next garbage collection
             if self._draining and not self._connections:
                 self._empty.set()
             await stream.aclose()
