@@ -71,3 +71,4 @@ class Lane:
             except Exception:
                 # The top of a task: one request must not end the lane for all others.
                 log.exception("request failed", extra={"lane": self.name})
+            del work  # an idle worker must not keep its last request
