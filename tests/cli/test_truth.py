@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
-from collections.abc import Callable, Container
+from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
@@ -182,9 +182,13 @@ def ours(form: str, words: list[str], partly: bool = False) -> str:
 
 
 async def walk(
-    store: Path, form: str, ask: Callable[[str, list[str]], str] = ours, *, commands: Container[str] | None = None
+    store: Path,
+    form: str,
+    ask: Callable[[str, list[str]], str] = ours,
+    *,
+    supported: Callable[[str], bool] = lambda line: True,
 ) -> None:
-    """Take all steps at a broker of its own; as text those that `form` does not have, or that are not in `commands`."""
+    """Take all steps at a broker of its own; as text those that `form` does not have, or that are not `supported`."""
     config = BrokerConfig(
         cluster_name="C",
         broker_name="b",
@@ -219,8 +223,7 @@ async def walk(
         }
         nursery.start_soon(consume, mq)
         for step in STEPS:
-            available = commands is None or step.line.split()[0] in commands
-            chosen = form if available and getattr(step, form) is not None else "text"
+            chosen = form if supported(step.line) and getattr(step, form) is not None else "text"
             words = [*shlex.split(step.line.format(**known)), "-n", server.namesrv]
             expected, until = getattr(step, chosen).format(**known), trio.current_time() + HANG_S * step.soon
             while not says(output := await trio.to_thread.run_sync(ask, chosen, words), expected):

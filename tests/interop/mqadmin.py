@@ -29,7 +29,7 @@ class Command:
     endless: bool = False
     """It prints for ever; what it printed in a few seconds is looked at."""
     only: str = ""
-    """A module, if the versions differ."""
+    """A prefix of the modules that have the command: `client5` stands for 5.3 and 5.5."""
     again: bool = False
     """In a process of its own: the tool keeps a closed client from the first time (an operator never sees that)."""
 
@@ -218,6 +218,19 @@ COMMANDS: tuple[Command, ...] = (
     ),
     Command("exportMetadataInRocksDB -p {dir} -t topics", r"", TOOL_ONLY, "reads a RocksDB folder", only="client5"),
     Command("dumpCompactionLog -f {dir}/none", r"", TOOL_ONLY, "reads a file of a compacted topic", only="client5"),
+    # lite topics and timer engines
+    *(
+        Command(line, r"not supported|broker-a\W+error", REFUSED, "there are no lite topics", only="client55")
+        for line in (
+            "getBrokerLiteInfo -b {b}",
+            "getParentTopicInfo -p {t}",
+            "getLiteTopicInfo -p {t} -l lite",
+            "getLiteClientInfo -p {t} -g {g} -c {client}",
+            "getLiteGroupInfo -p {t} -g {g}",
+            "triggerLiteDispatch -p {t} -g {g}",
+        )
+    ),
+    Command("switchTimerEngine -b {b} -e F", r"not supported", REFUSED, "there is one timer engine", only="client55"),
     # accounts, last of all: from here on everybody has to log in, and the tool does
     Command("createUser -b {b} -u rootroot -p s3cret-of-root -t Super", r"create user to \S+ success", only="client5"),
     Command("createUser -b {b2} -u rootroot -p s3cret-of-root -t Super", r"create user to \S+ success", only="client5"),

@@ -34,7 +34,7 @@ USER, SECRET = "rootroot", "s3cret-of-root"
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1380)]
 
 
-@pytest.mark.parametrize("module", ["client4", "client5"])
+@pytest.mark.parametrize("module", ["client4", "client5", "client55"])
 def test_every_command_gives_a_right_or_a_clear_answer(
     module: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -89,7 +89,7 @@ def _run_all(java: Driver, cluster: LocalCluster, killer: Killer, home: Path) ->
     tool = java.admin()
     tool.until("ready", 30)
     listed = set(re.findall(r"(?m)^\s{3}(\w+)", _ask(tool, [])))
-    commands = [each for each in COMMANDS if each.only in ("", java.module)]
+    commands = [each for each in COMMANDS if java.module.startswith(each.only)]
     assert {each.name for each in commands} >= listed, f"no row for {listed - {each.name for each in commands}}"
     for number, command in enumerate(commands):
         if number == len(commands) // 2:

@@ -1,9 +1,13 @@
-"""What `trimq admin` says is what was sent, and what RocketMQ's own mqadmin says of the same cluster."""
+"""What `trimq admin` says is what was sent, and what RocketMQ's own mqadmin says of the same cluster.
+
+Every version of mqadmin is held to the same expected figures.
+"""
 
 from __future__ import annotations
 
 import json
 import re
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +24,8 @@ from tests.interop.test_mqadmin import _ask
 from trimq.cli import main
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(600)]
+
+MODULES = ("client4", "client5", "client55")
 
 
 def told(namesrv: str, line: str) -> Any:  # Any: what JSON holds
@@ -48,14 +54,15 @@ async def fill(namesrv: str) -> None:
         await reader.commit(dict.fromkeys(queues, 1))
 
 
-def test_both_tools_tell_the_truth(tmp_path: Path) -> None:
+@pytest.mark.parametrize("module", MODULES)
+def test_both_tools_tell_the_truth(tmp_path: Path, module: str) -> None:
     try:
         java_home.built()
     except NotToBeHad as reason:
         pytest.skip(str(reason))
     with (
         cluster_for_clients(tmp_path / "cluster") as cluster,
-        java_home.driver("client5", cluster.namesrv_address, tmp_path) as java,
+        java_home.driver(module, cluster.namesrv_address, tmp_path) as java,
     ):
         at = cluster.namesrv_address
         trio.run(fill, at)
@@ -84,13 +91,14 @@ def test_both_tools_tell_the_truth(tmp_path: Path) -> None:
         assert rows(tool, at, "topicList", r"^(T)$") == [("T",)]
 
 
-def test_mqadmin_says_the_same_at_every_step(tmp_path: Path) -> None:
+@pytest.mark.parametrize("module", MODULES)
+def test_mqadmin_says_the_same_at_every_step(tmp_path: Path, module: str) -> None:
     try:
         java_home.built()
     except NotToBeHad as reason:
         pytest.skip(str(reason))
     asked: set[str] = set()
-    with java_home.driver("client5", "", tmp_path) as java:
+    with java_home.driver(module, "", tmp_path) as java:
         tool = java.admin()
         tool.until("ready", 30)
 
@@ -98,8 +106,16 @@ def test_mqadmin_says_the_same_at_every_step(tmp_path: Path) -> None:
             if form != "mqadmin":
                 return ours(form, words)
             asked.add(words[0])
+            if module == "client4" and words[0] == "queryMsgById":
+                words = [words[0], *words[3:]]  # it has no option for the topic
             return _ask(tool, [word for word in words if word != "--yes"])
 
-        trio.run(walk, tmp_path / "store", "mqadmin", ask)
+        listed = set(re.findall(r"(?m)^\s{3}(\w+)", _ask(tool, [])))
+
+        def supported(line: str) -> bool:
+            sets_attribute = " -a +" in line
+            return line.split()[0] in listed and not (module == "client4" and sets_attribute)
+
+        trio.run(partial(walk, tmp_path / "store", "mqadmin", ask, supported=supported))
     print(f"{len(asked)} commands")
     assert len(asked) >= 30
