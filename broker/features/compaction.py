@@ -28,7 +28,6 @@ from broker.metadata.ops import Compacted, CompactedTopicPut, queue_of, tid_of
 from broker.replication.base import Busy, ReplicatorError
 from broker.store.errors import StoreError
 from broker.store.queue_index import Blocks
-from trimq.errors import RecordError
 from trimq.message import properties
 from trimq.message.record import RecordHead, iter_records, unpack_record
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION
@@ -104,10 +103,12 @@ class Compaction(Feature):
         """What the work for a queue gives; None when it fails, and the next look tries again."""
         try:
             return await work(key, *more)
-        except (LookupError, StoreError, RecordError, OSError, ReplicatorError, Refused) as error:
+        except Exception as error:  # one queue must not keep the others from being compacted
+            expected = isinstance(error, LookupError | StoreError | OSError | ReplicatorError | Refused)
+            self._counters.task_failures += not expected
             if self._replicator.is_ready and (topic := self._state.topics.by_id.get(tid_of(key))):
                 place = {"topic": topic.name, "queue": queue_of(key), "error": str(error)}
-                log.warning("a queue is not compacted this time", extra=place)
+                log.warning("a queue is not compacted this time", extra=place, exc_info=not expected)
             return None
 
     async def _is_due(self, key: int, blocks: Blocks, reach: int) -> bool:

@@ -17,7 +17,9 @@ from dataclasses import dataclass
 
 import trio
 
+from broker.features.copies import copy_of
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.quarantine import Copier, Copy
 from broker.log.requests import PutMessage, Refused
 from broker.metadata.ops import LogicalTopicPut, Op, Progress, Scalar, key_of, tid_of
 from broker.metadata.topics import TopicInfo
@@ -25,7 +27,6 @@ from broker.replication.base import Busy, EntryFate, Outcome
 from trimq.message import properties
 from trimq.message.names import TRANSIT_TOPIC
 from trimq.message.record import Record, unpack_records
-from trimq.message.sysflag import HOST_MASK
 from trimq.wire.codes import ResponseCode
 
 __all__ = [
@@ -34,7 +35,6 @@ __all__ = [
     "DeliveryLoop",
     "ScheduleService",
     "addressed",
-    "copy_of",
     "delayed",
     "put_aside",
     "real_message",
@@ -49,49 +49,28 @@ DELAY_TOPIC = "SCHEDULE_TOPIC_XXXX"
 PROGRESS_KIND = "delay"
 BATCH_MAX = 64
 """Messages delivered in one entry."""
-BATCH_BYTES = 512 << 10
 FORMING_S = 0.05
 """The first leader of a group creates the topic in a moment; a message for it must not be noticed a second later."""
 IDLE_S = 1.0
 """Longest sleep while something waits: the wall clock may jump, and due times are wall-clock times."""
 
 
-def put_aside(message: PutMessage, found: dict[str, str], queue: int, topic: str, place: int) -> None:
-    """Turn `message`, whose properties are `found`, into one for queue `place` of another topic.
+def put_aside(message: PutMessage, queue: int, topic: str, place: int) -> None:
+    """Turn `message` into one for queue `place` of another topic.
 
-    It remembers its own topic and the `queue` there. Raises `Refused` when there is no room for that.
+    It remembers its own topic and the `queue` there. Raises `Refused` when its properties have no room for that.
     """
-    found[properties.REAL_TOPIC] = message.topic.decode()
-    found[properties.REAL_QID] = str(queue)
-    message.properties = properties.format(found).encode()
-    if len(message.properties) > properties.MAX_BYTES:
-        raise Refused(
-            ResponseCode.MESSAGE_ILLEGAL,
-            f"properties of {len(message.properties)} bytes are over {properties.MAX_BYTES}",
-        )
-    message.topic, message.queue_id, message.answer_queue = topic.encode(), place, queue
+    raw = properties.updated(message.properties, {b"REAL_TOPIC": message.topic, b"REAL_QID": b"%d" % queue})
+    if len(raw) > properties.MAX_BYTES:
+        raise Refused(ResponseCode.MESSAGE_ILLEGAL, f"properties of {len(raw)} bytes are over {properties.MAX_BYTES}")
+    message.properties, message.topic, message.queue_id, message.answer_queue = raw, topic.encode(), place, queue
 
 
-def delayed(message: PutMessage, found: dict[str, str], level: int, queue: int) -> None:
-    """Turn `message`, whose properties are `found`, into one that waits at a level and then goes to `queue`."""
-    found["DELAY"] = str(level)
-    put_aside(message, found, queue, DELAY_TOPIC, level - 1)
-
-
-def copy_of(record: Record) -> PutMessage:
-    """A message of the broker's own with the content and the origin of a stored one."""
-    return PutMessage(
-        record.topic,
-        record.queue_id,
-        bytes(record.body),
-        record.properties,
-        record.flag,
-        record.sys_flag & ~HOST_MASK,
-        record.born_ms,
-        record.born_host,
-        record.reconsume_times,
-        own=True,
-    )
+def delayed(message: PutMessage, level: int, queue: int) -> None:
+    """Turn `message` into one that waits at a delay level and then goes to `queue`. Raises `Refused`."""
+    plain = properties.without(message.properties, *properties.DELAYS)
+    message.properties = properties.append(plain, b"DELAY", b"%d" % level)
+    put_aside(message, queue, DELAY_TOPIC, level - 1)
 
 
 def real_message(record: Record) -> PutMessage | None:
@@ -121,8 +100,8 @@ def addressed(message: PutMessage, topic: Callable[[bytes], TopicInfo | None]) -
         return True
     if topic(TRANSIT_TOPIC.encode()) is None:
         return False  # it was sent to a plain topic of this name
-    found = properties.parse(properties.without(message.properties, *properties.MARKS))
-    put_aside(message, found, queue, TRANSIT_TOPIC, 0)
+    message.properties = properties.without(message.properties, *properties.MARKS)
+    put_aside(message, queue, TRANSIT_TOPIC, 0)
     return True
 
 
@@ -135,8 +114,9 @@ class DeliveryLoop(Feature, ABC):
 
     topic = DELAY_TOPIC.encode()
 
-    def __init__(self, replica: ReplicaContext) -> None:
+    def __init__(self, replica: ReplicaContext, task: str) -> None:
         super().__init__(replica)
+        self._copier = Copier(replica, task)
         self._tid = 0
         self._failed = False
         self._wake = trio.Event()
@@ -168,8 +148,20 @@ class DeliveryLoop(Feature, ABC):
     async def _deliver_due(self) -> float:
         """Deliver all that is due; seconds until there may be more to do."""
 
-    def _put(self, messages: Sequence[PutMessage], ops: Sequence[Op]) -> bool:
-        """Messages and the progress that they make, in one entry. False: ask again after `room`."""
+    def _put(
+        self, records: Sequence[Record], convert: Callable[[Record], PutMessage | None], ops: Sequence[Op]
+    ) -> int | None:
+        """Append the converted records and the progress that they make, in one entry.
+
+        Returns the number of messages stored; None if the log is busy: retry after `room`.
+        """
+        try:
+            return len(self._copier.put([Copy(record, convert) for record in records], ops, self._settled))
+        except Busy:
+            return None
+
+    def _log(self, ops: Sequence[Op], messages: Sequence[PutMessage] = ()) -> bool:
+        """Append progress, with messages that are not copies. False if the log is busy: retry after `room`."""
         try:
             self._intake.put_batch(messages, ops=ops, settled=self._settled)
         except Busy:
@@ -205,7 +197,7 @@ class ScheduleService(DeliveryLoop):
     """Delivers delayed messages of one replica group while this replica is its ready leader."""
 
     def __init__(self, replica: ReplicaContext) -> None:
-        super().__init__(replica)
+        super().__init__(replica, "delayed delivery")
         self._delays_ms = self._config.delay_levels_ms
         self._levels: list[_Level] = []
 
@@ -264,7 +256,7 @@ class ScheduleService(DeliveryLoop):
         """Deliver what is due of one level; seconds until the next message of it is."""
         while level.next < self._store.queues.next_offset(level.key):
             await self._replicator.room()
-            found = await self._store.get_from_disk(level.key, level.next, BATCH_MAX, BATCH_BYTES, None)
+            found = await self._store.get_from_disk(level.key, level.next, BATCH_MAX, self._copier.batch_bytes, None)
             records = [record for part in found.parts for record in unpack_records(part)]
             if not records:
                 level.next = max(level.next + 1, found.next_offset, self._store.queues.first_offset(level.key))
@@ -279,13 +271,14 @@ class ScheduleService(DeliveryLoop):
         return IDLE_S
 
     def _deliver(self, level: _Level, records: Sequence[Record]) -> None:
-        messages = [
-            message for record in records if (message := self._with_topic(real_message(record), record)) is not None
-        ]
         end = records[-1].queue_offset + 1
-        if self._put(messages, [Progress(PROGRESS_KIND, level.number, end)]):
+        count = self._put(records, self._real, [Progress(PROGRESS_KIND, level.number, end)])
+        if count is not None:
             level.next = end
-            self._counters.delayed_delivered += len(messages)
+            self._counters.delayed_delivered += count
+
+    def _real(self, record: Record) -> PutMessage | None:
+        return self._with_topic(real_message(record), record)
 
 
 def _offset(value: Scalar | None) -> int:

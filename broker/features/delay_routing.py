@@ -24,7 +24,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from broker.features.delay import copy_of, delayed, put_aside, real_message
+from broker.features.copies import copy_of
+from broker.features.delay import delayed, put_aside, real_message
 from broker.features.feature import Feature, ReplicaContext
 from broker.log.requests import PutMessage, Refused
 from trimq.message import properties
@@ -107,10 +108,10 @@ def wanted_due(found: Mapping[str, str], now_ms: int) -> int | None:
     return None
 
 
-def time(message: PutMessage, found: dict[str, str], due_ms: int, now_ms: int, wheel: Wheel, queue: int) -> None:
-    """Turn `message`, whose properties are `found`, into one that waits for `due_ms` and then goes to `queue`."""
-    found["TIMER_OUT_MS"] = str(due_ms)
-    put_aside(message, found, queue, TIMER_TOPIC, wheel.queue_for(due_ms, now_ms))
+def time(message: PutMessage, due_ms: int, now_ms: int, wheel: Wheel, queue: int) -> None:
+    """Turn `message` into one that waits for `due_ms` and then goes to `queue`. Raises `Refused`."""
+    message.properties = properties.updated(message.properties, {b"TIMER_OUT_MS": b"%d" % due_ms})
+    put_aside(message, queue, TIMER_TOPIC, wheel.queue_for(due_ms, now_ms))
 
 
 def due_of(record: Record) -> int:
@@ -123,8 +124,7 @@ def real_timed(record: Record, now_ms: int) -> PutMessage | None:
     """The message that a timed one becomes in its real topic. None: it names none."""
     message = real_message(record)
     if message is not None:
-        stamped = properties.append(message.properties, b"TIMER_DEQUEUE_MS", str(now_ms).encode())
-        message.properties = stamped if len(stamped) <= properties.MAX_BYTES else message.properties
+        message.properties = properties.annotated(message.properties, {b"TIMER_DEQUEUE_MS": b"%d" % now_ms})
     return message
 
 
@@ -133,9 +133,7 @@ def rolled(record: Record, now_ms: int, wheel: Wheel) -> PutMessage:
     message = copy_of(record)
     text = properties.get(record.properties, b"TIMER_ROLL_TIMES")
     times = int(text) + 1 if text is not None and text.isdigit() else 1
-    raw = properties.without(record.properties, b"TIMER_ROLL_TIMES")
-    stamped = properties.append(raw, b"TIMER_ROLL_TIMES", str(times).encode())
-    message.properties = stamped if len(stamped) <= properties.MAX_BYTES else raw
+    message.properties = properties.annotated(record.properties, {b"TIMER_ROLL_TIMES": b"%d" % times})
     message.queue_id = wheel.queue_for(due_of(record), now_ms)
     return message
 
@@ -153,12 +151,11 @@ class Placing(Feature):
         """Turn `message`, whose properties are `found`, into one that waits, if they say so. Raises `Refused`."""
         level = delay_level(found.get("DELAY", ""), self._levels)
         if level > 0:
-            plain = {key: value for key, value in found.items() if key not in TIMER_KEYS}
-            delayed(message, plain, level, self.queue_of(message))
+            delayed(message, level, self.queue_of(message))
         elif any(key in found for key in TIMER_KEYS):
-            self._time(message, dict(found))
+            self._time(message, found)
 
-    def _time(self, message: PutMessage, found: dict[str, str]) -> None:
+    def _time(self, message: PutMessage, found: Mapping[str, str]) -> None:
         if not self._config.timers:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
@@ -181,7 +178,7 @@ class Placing(Feature):
         # Never at or before the log's time: the timer's cursor may stand there (`broker.features.timer`).
         logged = self._intake.log_time()
         due = max(due, logged + 1)
-        time(message, found, due, logged, self._wheel, queue)
+        time(message, due, logged, self._wheel, queue)
         unique = found.get(properties.UNIQ_KEY, "")
         if unique:
             message.recall_handle = make_handle(real, self._config.broker_name, due, unique)

@@ -27,10 +27,11 @@ from msgspec.structs import replace
 
 from broker.auth.accounts import PUB
 from broker.features.consumers import ConsumerProcessor
-from broker.features.delay import BATCH_BYTES, BATCH_MAX, real_message
+from broker.features.delay import BATCH_MAX, real_message
 from broker.features.feature import Feature, Peers, ReplicaContext
 from broker.features.offsets import FirstOffset, OffsetCommits, OffsetResets
 from broker.features.pull import PullProcessor
+from broker.features.quarantine import Copier
 from broker.features.registration import Registration
 from broker.features.send import SendProcessor, asks_to_wait
 from broker.features.send_back import SendBackProcessor
@@ -52,7 +53,7 @@ from trimq.wire.body.heartbeat import MQ, LockRequest, LockResponse
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.body.running import reset_body
 from trimq.wire.codes import RequestCode as Code
-from trimq.wire.codes import ResponseCode
+from trimq.wire.codes import ResponseCode, SerializeType
 from trimq.wire.command import Command, decode
 from trimq.wire.headers.offset import (
     GetMinOffsetHeader,
@@ -278,6 +279,7 @@ class Courier(Feature):
         super().__init__(replica)
         self._homes = homes
         self._peers = peers
+        self._copier = Copier(replica, "transit to a logical queue")
         self._pid = hashlib.blake2b(self._config.broker_name.encode(), digest_size=8).hexdigest()
 
     @property
@@ -314,17 +316,38 @@ class Courier(Feature):
                 continue
             pieces: dict[tuple[str, int], tuple[str, str]] = {}
             try:
-                found = await self._store.get_from_disk(key, offsets.start, BATCH_MAX, BATCH_BYTES, None)
+                found = await self._store.get_from_disk(key, offsets.start, BATCH_MAX, self._copier.batch_bytes, None)
                 for record in unpack_records(b"".join(found.parts)):
                     again, tried = record.queue_offset < tried, max(tried, record.queue_offset + 1)
-                    await self._bring(record, pieces, again=again)
-                await self._intake.apply([Trim(tid_of(key), [(0, found.next_offset)])])
+                    if (poison := await self._try_to_bring(record, pieces, again=again)) is not None:
+                        # Applied before the next one is sent: after that, the home would take this one for stored.
+                        self._copier.quarantine(record, poison, [Trim(tid_of(key), [(0, record.queue_offset + 1)])])
+                        await self._intake.settle()
+                        break
+                else:
+                    await self._intake.apply([Trim(tid_of(key), [(0, found.next_offset)])])
                 told = False
             except (Refused, ReplicatorError, StoreError, OSError) as error:
                 if not told:
                     log.warning("messages wait for the home of their queue, trying on", extra={"error": str(error)})
                 told = True
                 await trio.sleep(AGAIN_S)
+
+    async def _try_to_bring(
+        self, record: Record, pieces: dict[tuple[str, int], tuple[str, str]], *, again: bool
+    ) -> Exception | None:
+        """Returns the error if the message itself is at fault, and raises `Refused` if a retry may succeed."""
+        try:
+            await self._bring(record, pieces, again=again)
+        except Refused as error:
+            if error.code != ResponseCode.MESSAGE_ILLEGAL:
+                raise
+            return error
+        except ReplicatorError:
+            raise
+        except Exception as error:
+            return error
+        return None
 
     async def _bring(self, record: Record, pieces: dict[tuple[str, int], tuple[str, str]], *, again: bool) -> None:
         """`pieces`: group and generation that a queue had last. Raises `Refused`."""
@@ -355,9 +378,9 @@ class Courier(Feature):
         for _ in range(HOPS_MAX):
             group, generation = pieces.get((topic, queue), (routed, "-1"))
             ext = {**header.to_ext(), "generation": generation, "origin": host_text(message.born_host)}
-            answer = await self._homes.ask(
-                topic, group, Command(code=Code.SEND_MESSAGE, ext=ext, body=bytes(message.body))
-            )
+            # A binary header, since JSON's escapes may make the properties longer than a header may be.
+            send = Command(code=Code.SEND_MESSAGE, ext=ext, body=bytes(message.body), serialize=SerializeType.ROCKETMQ)
+            answer = await self._homes.ask(topic, group, send)
             if answer.code in (ResponseCode.SUCCESS, ResponseCode.STALE_SEQUENCE):  # stale: even a later one is stored
                 return
             if answer.code != ResponseCode.NOT_LEADER_FOR_QUEUE:

@@ -28,6 +28,7 @@ from broker.log.requests import NO_HOST, PutMessage
 from broker.metadata.ops import LEVEL_4, Op, Progress, ProgressDel, TopicPut
 from broker.metadata.tables import Tables
 from broker.metadata.topics import TopicInfo
+from broker.replication.base import ReplicatorError
 from broker.server.request import Refused, Request
 from trimq.message import names, properties
 from trimq.wire.body.base import encode_body
@@ -88,15 +89,18 @@ class _Schedule(NamedTuple):
 
     def message(self, topic: TopicInfo, due_ms: int) -> PutMessage:
         """One occurrence. All go to one queue, so they keep their order."""
-        found = properties.parse(self.properties)
         unique = hashlib.sha256(f"{topic.name} {self.name} {due_ms}".encode())
-        found[properties.UNIQ_KEY] = unique.hexdigest()[:32].upper()
-        found["SCHEDULE"] = self.name
-        found["SCHEDULED_FOR"] = datetime.fromtimestamp(due_ms / 1000, UTC).isoformat()
+        raw = properties.updated(
+            self.properties,
+            {
+                b"UNIQ_KEY": unique.hexdigest()[:32].upper().encode(),
+                b"SCHEDULE": self.name.encode(),
+                b"SCHEDULED_FOR": datetime.fromtimestamp(due_ms / 1000, UTC).isoformat().encode(),
+            },
+        )
         queue = crc32(self.name.encode()) % topic.write_queues
         if topic.prioritised:
-            queue = min(properties.priority_of(found) or 0, topic.write_queues - 1)
-        raw = properties.format(found).encode()
+            queue = min(properties.priority_of(properties.parse(raw)) or 0, topic.write_queues - 1)
         return PutMessage(topic.name.encode(), queue, self.body, raw, self.flag, 0, due_ms, NO_HOST, 0, own=True)
 
 
@@ -121,7 +125,7 @@ class Repeats(DeliveryLoop):
     """Keeps the schedules of one replica group, and sends their messages while this replica is its ready leader."""
 
     def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
-        super().__init__(replica)
+        super().__init__(replica, "schedules")
         self._peers = peers
         self._stuck: set[int | str] = set()  # membership only
         """Schedules of which the operator was told that they send nothing."""
@@ -201,7 +205,7 @@ class Repeats(DeliveryLoop):
         tables, soonest = self._intake.view.tables, self._clock.wall_ms() + int(IDLE_S * 1000)
         for key, due in tables.progress.of_kind(DUE).items():
             if int(str(key).partition(":")[0]) not in tables.topics.by_id:
-                self._put([], _ending(key))
+                self._log(_ending(key))
             elif int(due) > self._clock.wall_ms():
                 soonest = min(soonest, int(due))
             else:
@@ -210,9 +214,12 @@ class Repeats(DeliveryLoop):
                 try:
                     soonest = min(soonest, self._deliver(key))
                     self._stuck.discard(key)
-                except Refused as error:
+                except ReplicatorError:
+                    raise
+                except Exception as error:  # the schedule stays due, and the others go on
                     if key not in self._stuck:
                         self._stuck.add(key)
+                        self._counters.task_failures += not isinstance(error, Refused)
                         log.warning("a repeating message is held back", extra={"schedule": key, "error": str(error)})
         return (soonest - self._clock.wall_ms()) / 1000
 
@@ -227,7 +234,7 @@ class Repeats(DeliveryLoop):
             log.warning("a repeating message is late", extra={"schedule": key, "seconds": (now - due) // 1000})
             due = max(due, occurrence(schedule.cron, schedule.zone, now - LATE_MS, back=True))
         following = occurrence(schedule.cron, schedule.zone, due)
-        if not self._put([schedule.message(topic, due)], [Progress(DUE, key, following)]):
+        if not self._log([Progress(DUE, key, following)], [schedule.message(topic, due)]):
             return now
         self._counters.timers_delivered += 1
         return following

@@ -10,7 +10,8 @@ from __future__ import annotations
 import random
 
 from broker.auth.accounts import SUB
-from broker.features.delay import copy_of, delayed
+from broker.features.copies import dead_letter, next_attempt, origin_of, origin_topic
+from broker.features.delay import delayed
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.send import MAX_RECONSUME_VERSION
 from broker.features.statistics import Statistics
@@ -84,18 +85,14 @@ class SendBackProcessor(Feature):
         limit = settings.retry_max_times
         if request.command.version >= MAX_RECONSUME_VERSION and header.max_reconsume_times is not None:
             limit = header.max_reconsume_times
-        message = copy_of(record)
-        found = properties.parse(record.properties)
-        found.setdefault(properties.ORIGIN_MESSAGE_ID, offset_message_id(record.store_host, record.position))
-        found.setdefault(properties.RETRY_TOPIC, record.topic.decode())
-        message.reconsume_times = record.reconsume_times + 1
+        topic = origin_topic(record, header.group)
         if header.delay_level < 0 or record.reconsume_times >= limit >= 0:
-            self._bury(message, found, header.group)
+            message = self._dead_letter(record, topic, header.group)
         else:
-            self._retry(message, found, header, settings.retry_queue_nums, record.reconsume_times)
+            message = self._retry(record, topic, header, settings.retry_queue_nums)
         self._intake.sends.put(message, request.later(request.success()))
         self._counters.send_backs += 1
-        self._statistics.sent_back(found[properties.RETRY_TOPIC], header.group)
+        self._statistics.sent_back(topic.decode(errors="replace"), header.group)
         return None
 
     async def _read(self, position: int) -> Record:
@@ -112,18 +109,23 @@ class SendBackProcessor(Feature):
         except (RecordError, StoreError, OSError):
             raise missing from None
 
-    def _bury(self, message: PutMessage, found: dict[str, str], group: str) -> None:
-        message.topic = names.dlq_topic(group).encode()
-        message.queue_id = 0
-        message.properties = properties.without(properties.format(found).encode(), *properties.DELAYS)
+    def _dead_letter(self, record: Record, topic: bytes, group: str, reason: str = "") -> PutMessage:
+        message = dead_letter(record, group, topic, reason)
         self._intake.ensure_topic(message.topic)
-        self._counters.add("dead_letters", 1, found[properties.RETRY_TOPIC], group)
+        self._counters.add("dead_letters", 1, topic.decode(errors="replace"), group)
+        return message
 
-    def _retry(
-        self, message: PutMessage, found: dict[str, str], header: SendBackHeader, queues: int, attempts: int
-    ) -> None:
+    def _retry(self, record: Record, topic: bytes, header: SendBackHeader, queues: int) -> PutMessage:
+        """The copy that waits for the next attempt; a dead letter if the properties leave no room for a retry's."""
+        message = next_attempt(record)
         message.topic = names.retry_topic(header.group).encode()
+        message.properties = properties.updated(record.properties, origin_of(record, topic))
         info = self._intake.ensure_topic(message.topic)
-        level = header.delay_level or FIRST_RETRY_LEVEL + attempts
+        level = header.delay_level or FIRST_RETRY_LEVEL + max(record.reconsume_times, 0)
         level = min(level, len(self._config.delay_levels_ms))
-        delayed(message, found, level, self._rng.randrange(max(1, min(queues, info.write_queues))))
+        try:
+            delayed(message, level, self._rng.randrange(max(1, min(queues, info.write_queues))))
+        except Refused as error:
+            self._counters.quarantined_messages += 1
+            return self._dead_letter(record, topic, header.group, f"retry: {error.remark}")
+        return message

@@ -28,6 +28,7 @@ import logging
 from array import array
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -78,7 +79,6 @@ UNIT_WORDS: Final = 3
 
 BATCH_MAX = 256
 """Messages delivered in one entry."""
-BATCH_BYTES = 512 << 10
 UNITS = 32_768
 """Index units read at a time when a slot is opened."""
 OPEN_AHEAD_MS = 20_000
@@ -173,7 +173,7 @@ class TimerService(DeliveryLoop):
     topic = TIMER_TOPIC.encode()
 
     def __init__(self, replica: ReplicaContext, wheel: Wheel) -> None:
-        super().__init__(replica)
+        super().__init__(replica, "timer delivery")
         self._wheel = wheel
         self._slots: dict[int, OpenSlot] = {}
         self._ahead: dict[int, int] = {}
@@ -309,29 +309,25 @@ class TimerService(DeliveryLoop):
         cancelled = self._intake.view.tables.timers.cancelled
         skipped = [offset for _, offset in places if (queue, offset) in cancelled]
         now = self._clock.wall_ms()
-        messages = [
-            message
-            for record in records
-            if record.queue_offset not in skipped
-            and (message := self._with_topic(real_timed(record, now), record)) is not None
-        ]
+        waiting = [record for record in records if record.queue_offset not in skipped]
         due, offset = places[-1]
         # With the last one everything seen is done: nothing of it is held back from retention until the slot is over.
         done = TimerDone(queue, slot.first if len(slot) else slot.seen, due, offset, skipped)
-        if not self._put(messages, [done]):
+        count = self._put(waiting, partial(self._real, now), [done])
+        if count is None:
             slot.put_back(places)
             return False
-        self._counters.timers_delivered += len(messages)
+        self._counters.timers_delivered += count
         return True
 
     async def _read(self, queue: int, places: Sequence[tuple[int, int]]) -> tuple[list[Record], int]:
         """The records at these places, as many as one entry should hold, and how many places that covers."""
         key, records, size, at = key_of(self._tid, queue), list[Record](), 0, 0
-        while at < len(places) and (size < BATCH_BYTES or not at):
+        while at < len(places) and (size < self._copier.batch_bytes or not at):
             run = 1
             while at + run < len(places) and places[at + run][1] == places[at][1] + run:
                 run += 1
-            found = await self._store.get_from_disk(key, places[at][1], run, BATCH_BYTES, None)
+            found = await self._store.get_from_disk(key, places[at][1], run, self._copier.batch_bytes, None)
             got = [record for part in found.parts for record in unpack_records(part)]
             if not got:
                 log.error("timed message cannot be read", extra={"queue": queue, "offset": places[at][1]})
@@ -345,7 +341,7 @@ class TimerService(DeliveryLoop):
     def _finish(self, queue: int, slot: OpenSlot) -> None:
         """The slot's time is over and everything in it is delivered."""
         start = self._intake.view.tables.timers.done(queue).start
-        if start >= slot.seen or self._put([], [TimerDone(queue, slot.seen, 0, 0)]):
+        if start >= slot.seen or self._log([TimerDone(queue, slot.seen, 0, 0)]):
             del self._slots[queue]
 
     # --- the far queue
@@ -355,7 +351,7 @@ class TimerService(DeliveryLoop):
         key = key_of(self._tid, FAR_QUEUE)
         while start < end:
             await self._replicator.room()
-            found = await self._store.get_from_disk(key, start, BATCH_MAX, BATCH_BYTES, None)
+            found = await self._store.get_from_disk(key, start, BATCH_MAX, self._copier.batch_bytes, None)
             records = [record for part in found.parts for record in unpack_records(part)]
             if not records:
                 return self._clock.wall_ms() + 100
@@ -364,20 +360,23 @@ class TimerService(DeliveryLoop):
             if aged:
                 cancelled = self._intake.view.tables.timers.cancelled
                 skipped = [r.queue_offset for r in aged if (FAR_QUEUE, r.queue_offset) in cancelled]
-                moved = [self._moved(record, now) for record in aged if record.queue_offset not in skipped]
+                waiting = [record for record in aged if record.queue_offset not in skipped]
                 start = aged[-1].queue_offset + 1
-                messages = [message for message in moved if message is not None]
-                if not self._put(messages, [TimerDone(FAR_QUEUE, start, 0, 0, skipped)]):
+                count = self._put(waiting, partial(self._moved, now), [TimerDone(FAR_QUEUE, start, 0, 0, skipped)])
+                if count is None:
                     return now
-                self._counters.timers_rolled += len(messages)
+                self._counters.timers_rolled += count
             if len(aged) < len(records):
                 return records[len(aged)].store_ms + self._wheel.roll_ms
         return self._clock.wall_ms() + int(IDLE_S * 1000)
 
-    def _moved(self, record: Record, now: int) -> PutMessage | None:
+    def _real(self, now: int, record: Record) -> PutMessage | None:
+        return self._with_topic(real_timed(record, now), record)
+
+    def _moved(self, now: int, record: Record) -> PutMessage | None:
         # Behind the log's time, so that no cursor is at or above it; late by a clock's skew at most.
         if due_of(record) <= max(now, self._intake.log_time()):
-            return self._with_topic(real_timed(record, now), record)
+            return self._real(now, record)
         return rolled(record, now, self._wheel)
 
 

@@ -35,7 +35,8 @@ from itertools import islice
 import trio
 
 from broker.auth.accounts import PUB
-from broker.features.delay import addressed, copy_of, put_aside
+from broker.features.copies import copy_of
+from broker.features.delay import addressed, put_aside
 from broker.features.delay_routing import Placing
 from broker.features.feature import Feature, ReplicaContext
 from broker.log.requests import PutMessage, Refused
@@ -89,6 +90,8 @@ BATCH = 256
 """Half messages asked about, or given up, in one entry."""
 LISTED_MAX = 100
 """Undecided transactions that operators are told; each is read from the log."""
+CHECKED_ID_BYTES_MAX = 4096
+"""A check request has the id twice in its header, where JSON may take six bytes for each."""
 TICK_MAX_S = 5.0
 TICK_MIN_S = 0.05
 
@@ -98,10 +101,13 @@ _WORDS = {End.COMMIT: "committed", End.ROLLBACK: "rolled back", End.GIVEN_UP: f"
 def halve(message: PutMessage, found: dict[str, str], queue: int) -> None:
     """Turn `message`, whose properties are `found`, into a half message for `queue` of its topic. Raises `Refused`."""
     if not found.get(properties.PGROUP):
-        found[properties.PGROUP] = message.producer_group
+        if "\x02" in message.producer_group:
+            raise Refused(ResponseCode.MESSAGE_ILLEGAL, "the name of the producer group contains the character 0x02")
+        group = message.producer_group.encode(errors="replace")
+        message.properties = properties.updated(message.properties, {b"PGROUP": group})
     immunity_ms = _immunity_ms(found.get(IMMUNITY, ""))
     message.transaction_id = found.get(properties.UNIQ_KEY, "")
-    put_aside(message, found, queue, HALF_TOPIC, 0)
+    put_aside(message, queue, HALF_TOPIC, 0)
     message.sys_flag &= ~TRANSACTION_MASK
     message.mark = lambda _queue, offset, position: Half(offset, position, immunity_ms)
 
@@ -138,9 +144,7 @@ def given_up(half: Record, checks: int) -> PutMessage:
     """The copy for operators of a half message that nobody could decide."""
     message = copy_of(half)
     message.topic, message.queue_id = GIVEN_UP_TOPIC.encode(), 0
-    raw = properties.without(message.properties, CHECK_TIMES.encode())
-    counted = properties.append(raw, CHECK_TIMES.encode(), str(checks).encode())
-    message.properties = counted if len(counted) <= properties.MAX_BYTES else raw
+    message.properties = properties.annotated(message.properties, {CHECK_TIMES.encode(): b"%d" % checks})
     return message
 
 
@@ -249,7 +253,7 @@ class TransactionChecks(Feature):
             too_old = now - half.begun_ms > kept_ms
             if not too_old and self._is_queued(_producer_group(record), half, now):
                 continue
-            if too_old or half.checks >= self._config.transaction_check_max:
+            if too_old or half.checks >= self._config.transaction_check_max or not self._can_ask(record):
                 self._give_up(offset, half, record)
             else:
                 asked.append((offset, record))
@@ -294,6 +298,10 @@ class TransactionChecks(Feature):
             return None
         self._turn += 1
         return producers[self._turn % len(producers)].link
+
+    def _can_ask(self, record: Record) -> bool:
+        """Whether a check request can name this message: its id may be too long for a header."""
+        return len(properties.get(record.properties, b"UNIQ_KEY") or b"") <= CHECKED_ID_BYTES_MAX
 
     def _question(self, record: Record) -> Command:
         self._opaque += 1

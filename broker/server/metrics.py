@@ -64,6 +64,8 @@ class Counters:
     compactions: int = 0
     compaction_bytes: int = 0
     compaction_refusals: int = 0
+    quarantined_messages: int = 0
+    task_failures: int = 0
 
     by_topic: dict[str, dict[tuple[str, str], int]] = field(default_factory=dict)
     """Counter → (topic, consumer group) → its share."""
@@ -192,6 +194,8 @@ _TOLD: Final = {
     "compactions": "Passes over a queue of a compacted topic.",
     "compaction_bytes": "Bytes of messages that these passes kept, and wrote anew.",
     "compaction_refusals": "Sends that were answered as busy because compaction was behind.",
+    "quarantined_messages": "Messages that the broker could not process and made dead letters.",
+    "task_failures": "Unexpected errors in background tasks, which are retried.",
     "replies": "Replies to requests that were taken, whether they reached their client or not.",
 }
 

@@ -60,7 +60,7 @@ def test_a_name_inside_a_value_is_not_found() -> None:
     assert get(b"TAGS\x01A\x02TAGS\x01", b"TAGS") == b"A"
 
 
-@pytest.mark.parametrize("pair", [{"a\x01": "b"}, {"a": "b\x02"}, {"a\x02": "b"}, {"a": "b\x01"}])
+@pytest.mark.parametrize("pair", [{"a\x01": "b"}, {"a": "b\x02"}, {"a\x02": "b"}])
 def test_separators_in_names_and_values_are_refused(pair: dict[str, str]) -> None:
     with pytest.raises(BadRequest):
         properties.format(pair)

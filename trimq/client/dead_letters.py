@@ -27,8 +27,9 @@ from trimq.client.model import Message, Queue, Receipt, Received
 from trimq.client.options import ProducerOptions, PullOptions
 from trimq.client.producer import Producer, open_producer
 from trimq.client.pull_consumer import PullConsumer, open_pull_consumer
-from trimq.errors import NoRoute, TrimqError
-from trimq.message.names import MAX_GROUP_BYTES, check_group, dlq_topic, retry_topic
+from trimq.errors import BadRequest, NoRoute, TrimqError
+from trimq.message.names import MAX_GROUP_BYTES, QUARANTINE_GROUP, check_group, dlq_topic, retry_topic
+from trimq.message.properties import DELAYS, DLQ_REASON, MARKS
 from trimq.wire.body.topic_config import SubscriptionGroupConfig
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -40,7 +41,7 @@ AT_ONCE_MAX = 256
 """Letters that are under way at the same time."""
 AT_ONCE_BYTES = 4 << 20
 REDRIVE_PREFIX = "TRIMQ_REDRIVE_"
-DROPPED = ("DELAY", "REAL_TOPIC", "REAL_QID", "TRACE_ON", "MSG_REGION", "CLUSTER", "POP_CK", "1ST_POP_TIME")
+DROPPED = frozenset({*(name.decode() for name in (*MARKS, *DELAYS)), "TRAN_MSG", DLQ_REASON})
 """Properties of a dead letter that were of its journey, not of the message."""
 
 
@@ -128,7 +129,10 @@ class DeadLetters:
         """Send dead letters again: these, or all that were not redriven before. One result each, as they come.
 
         A letter that cannot be sent gets its error and holds back the remembered progress, so that it is tried again.
+        Quarantined messages always go to their topic, since their group has no consumers.
         """
+        if self.group == QUARANTINE_GROUP:
+            to = "topic"
         failed: set[Queue] = set()
         some: list[tuple[Buried, Buried]] = []
         size, most = 0, 1  # whoever stops after the first result has sent one
@@ -147,7 +151,9 @@ class DeadLetters:
         self, letters: Sequence[tuple[Buried, Buried]], to: str, failed: set[Queue], *, remember: bool
     ) -> list[Redriven]:
         """Send these at once, each as its second form, and remember how far that went without a failure."""
-        receipts = await self._producer.send_stored([self._outgoing(*each, to) for each in letters])
+        prepared = [self._outgoing(*each, to) for each in letters]
+        sent = iter(await self._producer.send_stored(each for each in prepared if not isinstance(each, BadRequest)))
+        receipts = [each if isinstance(each, BadRequest) else next(sent) for each in prepared]
         reached: dict[Queue, int] = {}
         results: list[Redriven] = []
         for (letter, _), receipt in zip(letters, receipts, strict=True):
@@ -162,7 +168,7 @@ class DeadLetters:
             await self._reader.commit(reached)
         return results
 
-    def _outgoing(self, letter: Buried, sent: Buried, to: str) -> tuple[Message, str, Queue | None]:
+    def _outgoing(self, letter: Buried, sent: Buried, to: str) -> tuple[Message, str, Queue | None] | BadRequest:
         properties = {name: value for name, value in sent.properties.items() if name not in DROPPED}
         _put(properties, "TAGS", sent.tag)
         _put(properties, "KEYS", " ".join(sent.keys))
@@ -177,7 +183,10 @@ class DeadLetters:
             message = replace(message, id=letter.id)
         properties["UNIQ_KEY"] = message.id
         properties.setdefault("ORIGIN_MESSAGE_ID", letter.id)
-        return message, prepare_stored(properties), queue
+        try:
+            return message, prepare_stored(properties), queue
+        except BadRequest as error:
+            return error
 
     async def _queues(self) -> Sequence[Queue]:
         try:

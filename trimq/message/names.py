@@ -17,6 +17,7 @@ __all__ = [
     "LOGICAL_GROUP",
     "MAX_GROUP_BYTES",
     "MAX_TOPIC_BYTES",
+    "QUARANTINE_GROUP",
     "RESERVED_TOPICS",
     "RETRY_PREFIX",
     "TRANSIT_TOPIC",
@@ -41,6 +42,8 @@ LOGICAL_GROUP: Final = "__syslo__global__"
 """Stands for the replica group in the name of a logical queue, wherever that is at the moment."""
 TRANSIT_TOPIC: Final = "rmq_sys_transit"
 """Holds what came due or was committed after its logical queue had moved, until the new home has it."""
+QUARANTINE_GROUP: Final = "TRIMQ_QUARANTINE"
+"""Its dead letters are the messages that a broker could not deliver to their topic. It has no consumers."""
 RETRY_PREFIX: Final = "%RETRY%"
 DLQ_PREFIX: Final = "%DLQ%"
 DEFAULT_TOPIC: Final = "TBW102"

@@ -4,6 +4,7 @@ Some writers put a separator after the last pair and some do not; readers accept
 empty name or value, is no pair. The last of two equal names wins. A value may contain 0x01, a name may not.
 
 Hot paths work on the bytes as they are stored: `get` finds one property without taking the string apart (0.2 µs).
+A broker that stores a message again edits the bytes too (`updated`, `without`): `parse` is lossy for invalid UTF-8.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ __all__ = [
     "CORRELATION_ID",
     "DELAY",
     "DELAYS",
+    "DLQ_REASON",
     "EXPIRES",
     "INSTANCE_ID",
     "KEYS",
@@ -50,12 +52,14 @@ __all__ = [
     "TTL",
     "UNIQ_KEY",
     "WAIT",
+    "annotated",
     "append",
     "format",
     "get",
     "keys_of",
     "parse",
     "priority_of",
+    "updated",
     "without",
 ]
 
@@ -86,6 +90,8 @@ TTL: Final = "TTL"
 EXPIRES: Final = "TIMER_EXPIRE_MS"
 """Ours: from when on a message is not delivered, in milliseconds since 1970. Not reserved, so that every client can set
 it. Brokers look for `TIMER_` in each send anyway, so with this name other messages pay nothing."""
+DLQ_REASON: Final = "__DLQ_REASON"
+"""A trimq extension: why the broker itself made a message a dead letter."""
 MSG_TYPE: Final = "MSG_TYPE"
 PUSH_REPLY_TIME: Final = "PUSH_REPLY_TIME"
 PRIORITY: Final = "_SYS_MSG_PRIORITY_"
@@ -141,14 +147,14 @@ def parse(raw: str | bytes | memoryview) -> dict[str, str]:
 def format(pairs: Mapping[str, str]) -> str:
     """The property string, with a separator after the last pair too. Pairs with an empty name or value are left out.
 
-    Raises `BadRequest` when a name or value contains a separator.
+    Accepts everything that `parse` returns. Raises `BadRequest` for 0x01 or 0x02 in a name, and for 0x02 in a value.
     """
     parts: list[str] = []
     for name, value in pairs.items():
         if not name or not value:
             continue
-        if "\x01" in name or "\x02" in name or "\x01" in value or "\x02" in value:
-            raise BadRequest(f"property {name!r}: names and values must not contain the characters 0x01 and 0x02")
+        if "\x01" in name or "\x02" in name or "\x02" in value:
+            raise BadRequest(f"property {name!r}: a name must not contain 0x01 or 0x02, and a value not 0x02")
         parts.append(f"{name}\x01{value}\x02")
     return "".join(parts)
 
@@ -177,6 +183,24 @@ def append(raw: bytes, name: bytes, value: bytes) -> bytes:
     if raw and not raw.endswith(b"\x02"):
         return b"".join((raw, b"\x02", name, b"\x01", value, b"\x02"))
     return b"".join((raw, name, b"\x01", value, b"\x02"))
+
+
+def updated(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
+    """The string with these properties set; all others keep their bytes. The result may exceed `MAX_BYTES`."""
+    raw = without(raw, *values)
+    for name, value in values.items():
+        raw = append(raw, name, value)
+    return raw
+
+
+def annotated(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
+    """Like `updated`, for optional properties: one that would exceed `MAX_BYTES` is left out. Earlier ones go first."""
+    raw = without(raw, *values)
+    for name, value in values.items():
+        longer = append(raw, name, value)
+        if len(longer) <= MAX_BYTES:
+            raw = longer
+    return raw
 
 
 def without(raw: bytes, *names: bytes) -> bytes:

@@ -20,18 +20,19 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 import trio
 
-from broker.features.delay import copy_of
+from broker.features.copies import dead_letter, next_attempt, origin_topic
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.quarantine import Copier, Copy
 from broker.log.requests import PutMessage, Refused
-from broker.metadata.groups import settings_of
-from broker.metadata.ops import Op, PopDone, TopicPut, queue_of, tid_of
+from broker.metadata.groups import GroupInfo, settings_of
+from broker.metadata.ops import PopDone, queue_of, tid_of
 from broker.replication.base import Busy, NotLeader
 from broker.store.errors import StoreError
 from trimq.message import names, properties
-from trimq.message.ids import offset_message_id
 from trimq.message.pop import FIRST_POP_TIME, POP_CK, pop_retry_topic
 from trimq.message.record import Record, unpack_records
 
@@ -41,12 +42,12 @@ log = logging.getLogger(__name__)
 
 BATCH_MAX = 64
 """Messages revived in one entry."""
-BATCH_BYTES = 512 << 10
 IDLE_S = 1.0
 """Longest sleep."""
 AGAIN_MS = 1_000
 """After a read that failed."""
 _NEVER_MS = 1 << 63
+_FIRST_POP_TIME = FIRST_POP_TIME.encode()
 STALE_MAX = 65_536
 """Entries pushed since the heap was made; beyond it, and beyond its size then, it is made anew."""
 
@@ -55,7 +56,7 @@ STALE_MAX = 65_536
 class _Batch:
     """What one entry will hold."""
 
-    messages: list[PutMessage] = field(default_factory=list)
+    copies: list[Copy] = field(default_factory=list)
     done: dict[tuple[int, int], list[int]] = field(default_factory=lambda: defaultdict(list))
     size: int = 0
 
@@ -65,6 +66,7 @@ class PopRevive(Feature):
 
     def __init__(self, replica: ReplicaContext) -> None:
         super().__init__(replica)
+        self._copier = Copier(replica, "pop retry")
         self.visible_again: Callable[[int, int], None] = lambda gid, key: None
         """Told of (consumer group id, queue key) when a batch of an ordered consumer is visible again."""
         self._heap: list[tuple[float, int, int, int, int, int, Sequence[int]]] = []
@@ -153,7 +155,7 @@ class PopRevive(Feature):
     async def _revive(self, now_s: float) -> None:
         """One entry's worth of what is due."""
         batch = _Batch()
-        while self._heap and self._heap[0][0] <= now_s and len(batch.messages) < BATCH_MAX and batch.size < BATCH_BYTES:
+        while self._heap and self._heap[0][0] <= now_s and not self._is_full(batch):
             _, _, until_ms, gid, key, pop_ms, offsets = heapq.heappop(self._heap)
             if pop_ms < 0:
                 self._look_at_order(gid, key, until_ms)
@@ -166,6 +168,9 @@ class PopRevive(Feature):
         await trio.lowlevel.checkpoint()
         if batch.done:
             self._put(batch)
+
+    def _is_full(self, batch: _Batch) -> bool:
+        return len(batch.copies) >= BATCH_MAX or batch.size >= self._copier.batch_bytes
 
     def _look_at_order(self, gid: int, key: int, until_ms: int) -> None:
         found = self._intake.view.tables.pop.batch(gid, key)
@@ -189,55 +194,44 @@ class PopRevive(Feature):
         """Read messages that are due; what does not fit into the batch is due again at once."""
         at = 0
         while at < len(offsets):
-            if len(batch.messages) >= BATCH_MAX or batch.size >= BATCH_BYTES:
+            if self._is_full(batch):
                 self._push(0, gid, key, pop_ms, offsets[at:])
                 return
             first = offsets[at]
             span = min(offsets[-1] - first + 1, BATCH_MAX)
-            found = await self._store.get_from_disk(key, first, span, BATCH_BYTES, None)
+            found = await self._store.get_from_disk(key, first, span, self._copier.batch_bytes, None)
             records = {record.queue_offset: record for part in found.parts for record in unpack_records(part)}
             end = max(found.next_offset, first + 1)
             for offset in self._still_out(gid, key, pop_ms, [each for each in offsets[at:] if each < end]):
                 batch.done[gid, key].append(offset)  # expired from the log: it is done, there is nothing to copy
                 if offset in records:
-                    message = self._copy(gid, records[offset], pop_ms)
-                    batch.messages.append(message)
-                    batch.size += len(message.body) + len(message.properties)
+                    group = self._intake.view.tables.groups.by_id[gid]  # a deleted group has nothing out
+                    batch.copies.append(Copy(records[offset], partial(self._copy, group, pop_ms), group.name))
+                    batch.size += records[offset].size
             while at < len(offsets) and offsets[at] < end:
                 at += 1
 
-    def _copy(self, gid: int, record: Record, pop_ms: int) -> PutMessage:
+    def _copy(self, group: GroupInfo, pop_ms: int, record: Record) -> PutMessage:
         """The message for another attempt, or for the dead letters."""
-        info = self._intake.view.tables.groups.by_id.get(gid)
-        assert info is not None, "what a deleted group had out is gone with it"
-        message = copy_of(record)
-        found = properties.parse(record.properties)
-        found.pop(POP_CK, None)
-        found.setdefault(FIRST_POP_TIME, str(pop_ms))
-        topic = record.topic.decode()
-        if record.reconsume_times >= settings_of(info.settings).retry_max_times >= 0:
-            message.topic = names.dlq_topic(info.name).encode()
-            found.setdefault(properties.RETRY_TOPIC, topic.removeprefix(pop_retry_topic("", info.name)))
-            found.setdefault(properties.ORIGIN_MESSAGE_ID, offset_message_id(record.store_host, record.position))
-            self._counters.add("dead_letters", 1, found[properties.RETRY_TOPIC], info.name)
-        elif not topic.startswith(names.RETRY_PREFIX):
-            message.topic = pop_retry_topic(topic, info.name).encode()
-        message.queue_id = 0
-        message.reconsume_times = record.reconsume_times + 1
-        noted = properties.format(found).encode()
-        message.properties = noted if len(noted) <= properties.MAX_BYTES else record.properties
+        if record.reconsume_times >= settings_of(group.settings).retry_max_times >= 0:
+            topic = origin_topic(record, group.name)
+            message = dead_letter(record, group.name, topic)
+            self._counters.add("dead_letters", 1, topic.decode(errors="replace"), group.name)
+        else:
+            message = next_attempt(record)
+            message.properties = properties.without(record.properties, POP_CK.encode())
+            if not record.topic.startswith(names.RETRY_PREFIX.encode()):
+                message.topic = pop_retry_topic(record.topic.decode(), group.name).encode()
+        first = properties.get(record.properties, _FIRST_POP_TIME) or b"%d" % pop_ms
+        message.properties = properties.annotated(message.properties, {_FIRST_POP_TIME: first})
         return message
 
     def _put(self, batch: _Batch) -> None:
-        """Copies, the topics that are missing for them, and the ends of the originals: one entry."""
+        """Append the copies and the ends of the originals, in one entry."""
         view = self._intake.view
-        topics = sorted({message.topic for message in batch.messages if view.topic(message.topic) is None})
-        highest = view.tables.topics.highest
-        ops: list[Op] = [TopicPut(highest + n, topic.decode(), 1, 1) for n, topic in enumerate(topics, 1)]
         rows = [(gid, tid_of(key), queue_of(key), offsets) for (gid, key), offsets in batch.done.items()]
-        ops.append(PopDone(rows))
         try:
-            self._intake.put_batch(batch.messages, ops=ops)
+            revived = self._copier.put(batch.copies, [PopDone(rows)])
         except (Busy, Refused) as error:
             log.info("popped messages wait a moment longer", extra={"error": str(error)})
             now = self._intake.log_time() + AGAIN_MS
@@ -251,4 +245,4 @@ class PopRevive(Feature):
         if len(self._came_back) > STALE_MAX:
             self._forget(self._intake.log_time())
         self._came_back.update((gid, key, offset) for (gid, key), offsets in batch.done.items() for offset in offsets)
-        self._counters.pop_revived += len(batch.messages)
+        self._counters.pop_revived += len(revived)

@@ -114,9 +114,10 @@ def _cancels_its_neighbour() -> Patch:
 
 def _attempts_not_counted() -> Patch:
     def make(original: Any) -> Any:
-        def retry(self: SendBackProcessor, message: Any, *rest: Any) -> None:
+        def retry(self: SendBackProcessor, *arguments: Any) -> Any:
+            message = original(self, *arguments)
             message.reconsume_times -= 1
-            original(self, message, *rest)
+            return message
 
         return retry
 
@@ -127,13 +128,14 @@ def _buried_elsewhere() -> Patch:
     """The last failure lands in somebody else's dead letters."""
 
     def make(original: Any) -> Any:
-        def bury(self: SendBackProcessor, message: Any, found: Any, group: str) -> None:
-            original(self, message, found, "others")
+        def dead_letter(self: SendBackProcessor, record: Any, topic: bytes, group: str) -> Any:
+            message = original(self, record, topic, "others")
             assert message.topic == names.dlq_topic("others").encode()
+            return message
 
-        return bury
+        return dead_letter
 
-    return replaced(SendBackProcessor, "_bury", make)
+    return replaced(SendBackProcessor, "_dead_letter", make)
 
 
 def _locks_for_everybody() -> Patch:

@@ -1,0 +1,126 @@
+"""Poison messages: a stored message that a background task cannot process must not hold up the others.
+
+Such a message becomes a dead letter, with the reason in its properties, in the same entry as the task's progress. So
+it is neither lost nor processed twice, and operators list, edit and redrive it like any other dead letter. A message
+that is owed to one consumer group goes to that group's dead letters, any other to those of `QUARANTINE_GROUP`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
+
+from broker.features.copies import dead_letter, origin_topic
+from broker.features.feature import Feature, ReplicaContext
+from broker.log.requests import PutMessage, Refused, illegal
+from broker.metadata.ops import Op, TopicPut
+from broker.replication.base import Outcome, ReplicatorError
+from trimq.message import names, properties
+from trimq.message.record import Record
+
+__all__ = ["Copier", "Copy"]
+
+log = logging.getLogger(__name__)
+
+BATCH_BYTES: Final = 512 << 10
+REASON_MAX: Final = 300
+
+
+class Copy(NamedTuple):
+    """One stored message that a task stores again."""
+
+    record: Record
+    convert: Callable[[Record], PutMessage | None]
+    """Returns the new message, or None if there is nothing to store."""
+    group: str = names.QUARANTINE_GROUP
+    """Gets the dead letter if that fails."""
+
+
+class _Poison(NamedTuple):
+    copy: Copy
+    error: Exception
+
+
+class Copier(Feature):
+    """Stores the copies that one background task makes."""
+
+    def __init__(self, replica: ReplicaContext, task: str) -> None:
+        super().__init__(replica)
+        self._task = task
+        self.batch_bytes = min(BATCH_BYTES, self._config.segment_bytes // 4)
+        """Records to read for one entry, in bytes."""
+
+    def put(
+        self, copies: Sequence[Copy], ops: Sequence[Op], settled: Callable[[Outcome], None] | None = None
+    ) -> list[PutMessage]:
+        """Convert the records and append the results with `ops`, in one entry.
+
+        Returns the converted messages, without those that were quarantined. Raises `Busy` or `NotLeader` before
+        anything is stored, and `Refused` if the log takes neither the messages nor their dead letters.
+        """
+        messages: list[PutMessage] = []
+        converted: list[Copy] = []
+        poison: list[_Poison] = []
+        for copy in copies:
+            try:
+                message = copy.convert(copy.record)
+                if message is not None and len(message.properties) > properties.MAX_BYTES:
+                    raise illegal(f"properties of {len(message.properties)} bytes are over {properties.MAX_BYTES}")
+            except ReplicatorError:
+                raise
+            except Exception as error:
+                poison.append(_Poison(copy, error))
+                continue
+            if message is not None:
+                messages.append(message)
+                converted.append(copy)
+        try:
+            self._append(messages, poison, ops, settled)
+        except Refused as error:
+            # The log does not say which message it refuses, and would refuse this batch at every retry.
+            self._append([], [*poison, *(_Poison(copy, error) for copy in converted)], ops, settled)
+            return []
+        return messages
+
+    def quarantine(self, record: Record, error: Exception, ops: Sequence[Op]) -> None:
+        """Quarantine one message, in one entry with `ops`. Raises as `put` does."""
+        self._append([], [_Poison(Copy(record, lambda _: None), error)], ops, None)
+
+    def _append(
+        self,
+        messages: Sequence[PutMessage],
+        poison: Sequence[_Poison],
+        ops: Sequence[Op],
+        settled: Callable[[Outcome], None] | None,
+    ) -> None:
+        reports = [(copy, _destination(copy), self._reason(error)) for copy, error in poison]
+        letters = [dead_letter(copy.record, copy.group, topic, reason) for copy, topic, reason in reports]
+        stored = [*messages, *letters]
+        self._intake.put_batch(stored, ops=[*self._missing_topics(stored), *ops], settled=settled)
+        for copy, topic, reason in reports:
+            name = topic.decode(errors="replace")
+            self._counters.quarantined_messages += 1
+            self._counters.add("dead_letters", 1, name, copy.group)
+            log.error(
+                "a message cannot be processed and is now a dead letter",
+                extra={"group": copy.group, "topic": name, "position": copy.record.position, "error": reason},
+            )
+
+    def _missing_topics(self, messages: Sequence[PutMessage]) -> list[Op]:
+        """The ops that create the retry and dead-letter topics of these messages."""
+        view = self._intake.view
+        missing = sorted(topic.decode() for topic in {each.topic for each in messages} if view.topic(topic) is None)
+        highest = view.tables.topics.highest
+        return [TopicPut(highest + n, name, 1, 1) for n, name in enumerate(filter(names.is_derived, missing), 1)]
+
+    def _reason(self, error: Exception) -> str:
+        text = error.remark if isinstance(error, Refused) else f"{type(error).__name__}: {error}"
+        return f"{self._task}: {text}"[:REASON_MAX]
+
+
+def _destination(copy: Copy) -> bytes:
+    """The topic to which a redrive sends the message."""
+    if names.is_reserved(copy.record.topic.decode()):
+        return properties.get(copy.record.properties, b"REAL_TOPIC") or copy.record.topic
+    return origin_topic(copy.record, copy.group)
