@@ -69,7 +69,7 @@ from broker.log.sends import PlainSends
 from broker.log.terms import IntakeConfig
 from broker.metadata.clients import ClientTable
 from broker.metadata.state import GroupState
-from broker.replication.base import Busy, NotLeader, Replicator, RoleEvent
+from broker.replication.base import Busy, GroupFailed, NotLeader, Replicator, RoleEvent
 from broker.replication.forwarding import Relay
 from broker.replication.master_slave.rules import HaConfig
 from broker.replication.pending_offsets import PendingCollector
@@ -79,6 +79,7 @@ from broker.server.client_calls import ClientCalls, ClientReach
 from broker.server.dispatcher import Dispatcher
 from broker.server.metrics import Counters, Rates
 from broker.server.routes import Lanes, Processors, make_routes
+from broker.store.errors import StoreBroken
 from broker.store.message_store import MessageStore, StoreConfig
 from trimq.errors import BadRequest
 from trimq.grpc.calls import Clients as GrpcClients
@@ -101,6 +102,8 @@ Service = Callable[..., Awaitable[None]]
 TermService = Callable[[], Awaitable[None]]
 RESTART_S = 0.2
 """A service that was refused in the middle of a term starts again after this pause."""
+FAILED_RESTART_S = 1.0
+"""The same after an unexpected error."""
 
 
 def store_config(config: BrokerConfig, boot_id: str = "") -> StoreConfig:
@@ -389,6 +392,7 @@ class Wiring:
         ]
         terms = Terms(
             replicator,
+            counters,
             begin=[leases.begin_term],
             end=[leases.end_term, members.end_term, pending.end_term, revive.end_term],
             services=[
@@ -480,6 +484,7 @@ class Terms:
     def __init__(
         self,
         replicator: Replicator,
+        counters: Counters,
         *,
         begin: Sequence[Callable[[], None]] = (),
         end: Sequence[Callable[[], None]] = (),
@@ -487,6 +492,7 @@ class Terms:
         observers: Sequence[Callable[[RoleEvent], None]] = (),
     ) -> None:
         self._replicator = replicator
+        self._counters = counters
         self._begin = begin
         self._end = end
         self._services = services
@@ -523,16 +529,26 @@ class Terms:
         return newer
 
     async def _keep(self, service: TermService) -> None:
-        told = ""
+        """Run a service until it returns. A failure restarts it, and leaves the replica and other services running."""
+        logged = ""
         while True:
+            pause_s = RESTART_S
             try:
                 await service()
             except (NotLeader, Busy) as error:
                 log.debug("service of the leader refused", extra={"error": str(error)})
             except Refused as error:
-                if str(error) != told:
-                    told = str(error)
-                    log.warning("a service of the leader is refused, and tries again", extra={"error": told})
+                if str(error) != logged:
+                    logged = str(error)
+                    log.warning("a service of the leader is refused, and tries again", extra={"error": logged})
+            except (StoreBroken, GroupFailed):
+                raise
+            except Exception as error:
+                self._counters.task_failures += 1
+                pause_s = FAILED_RESTART_S
+                if repr(error) != logged:
+                    logged = repr(error)
+                    log.exception("a background task failed and is restarted")
             else:
                 return
-            await trio.sleep(RESTART_S)
+            await trio.sleep(pause_s)

@@ -299,6 +299,8 @@ OUR_MISTAKES = (
     "group failed; it is stopped, the process goes on",
     "a replica failed by our own mistake",
     "dispatch stopped",
+    "a background task failed and is restarted",
+    "a queue is not compacted this time",
 )
 """Log lines behind which there is a bug, unless the disk's error is the cause."""
 
@@ -318,7 +320,9 @@ class _IntoTrace(logging.Handler):
             self._oracle.reached[state] += 1
         if record.name == "broker.store.commit_log" and message == "log recovered":
             self._oracle.reached[f"recovered: {getattr(record, 'verdict', '')}"] += 1
-        if record.exc_info is not None and record.exc_info[1] is not None:
+        if message == "a message cannot be processed and is now a dead letter":
+            self._oracle.note(f"bug: {message}: {getattr(record, 'error', '')}")
+        if record.exc_info and record.exc_info[1] is not None:
             cause = _cause(record.exc_info[1])
             self._trace("error", _text(cause))
             if message in OUR_MISTAKES and not isinstance(cause, OSError | StoreError | GroupFailed | SafetyViolation):
