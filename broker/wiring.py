@@ -266,7 +266,7 @@ class Wiring:
         statistics = Statistics(config.cluster_name, state, store.queues, counters)
         pending = PendingCollector(intake, replicator, forwarder)
         relay = Relay(replicator, forwarder)
-        reach = ClientReach(clients, calls, relay)
+        reach = ClientReach(clients, calls, relay, access)
         holds = HoldTable(total_max=config.held_pulls_max)
         schedule = ScheduleService(replica)
         wheel = Wheel(config.timer_roll_s * 1000)

@@ -23,15 +23,15 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account
+from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account, Login
 from broker.auth.decisions import Decider
-from broker.auth.rights import ADMIN, OPEN, Need, Right
+from broker.auth.rights import ADMIN, OPEN, TO_CLIENTS, Need, Right
 from broker.log.requests import Refused
 from broker.metadata.accounts import AccountPut
 from broker.metadata.ops import decode_payload
 from broker.store.entry import EntryKind
 from broker.store.errors import StoreError
-from trimq.errors import ProtocolError
+from trimq.errors import ProtocolError, RecordError
 from trimq.logs import ThrottledLog
 from trimq.remoting.listening import host_of
 from trimq.remoting.server import ReplyTo
@@ -215,6 +215,48 @@ class Access:
         for name in names:
             if not self._may(account, need.kind, name, need.actions, address, command.ext.get("consumerGroup", "")):
                 raise _refused(_explain(account, need, name, address))
+
+    # --- connected clients
+
+    def login_of(self, command: Command) -> Login | None:
+        """The login of a request; None while accounts are off. Raises `Refused` if it has ended meanwhile."""
+        if not self.on:
+            return None
+        account = self._login(command)
+        *newer, oldest = account.secrets
+        secret = next((each for each in newer if is_signed(each.text, command.ext, command.body)), oldest)
+        return Login(account.name, secret.text)
+
+    def _account(self, login: Login | None) -> Account | None:
+        account = self._accounts.get(login.name) if login is not None else None
+        if login is None or account is None or account.disabled:
+            return None
+        return account if any(each.text == login.secret for each in account.secrets) else None
+
+    def may_receive(self, login: Login | None, peer: str, command: Command) -> bool:
+        """Whether the broker may send this request to a client that logged in so."""
+        if not self.on:
+            return True
+        account, right = self._account(login), TO_CLIENTS.get(command.code, ADMIN)
+        if account is None or right is ADMIN:
+            return account is not None and account.admin
+        try:
+            for need in right:
+                self._meet(account, need, command, host_of(peer))
+        except (Refused, ProtocolError, RecordError):
+            return False
+        return True
+
+    def may_stay(self, login: Login | None, peer: str, group: str = "", topics: Iterable[str] = ()) -> bool:
+        """Whether a login is still valid and, for a consumer, still has the rights on its group and topics."""
+        if not self.on:
+            return True
+        account, address = self._account(login), host_of(peer)
+        return (
+            account is not None
+            and (not group or self._may(account, GROUP, group, (SUB,), address, ""))
+            and all(self._may(account, TOPIC, topic, (SUB,), address, "") for topic in topics)
+        )
 
     # --- single rights
 

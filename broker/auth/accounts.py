@@ -26,6 +26,7 @@ __all__ = [
     "SUB",
     "TOPIC",
     "Account",
+    "Login",
     "Policy",
     "Secret",
     "merged",
@@ -54,6 +55,14 @@ class Secret:
 
     text: str = field(repr=False)
     since_ms: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Login:
+    """The account and secret that signed a request. It is valid for as long as the account has that secret."""
+
+    name: str
+    secret: str = field(repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC
+from trimq.message.record import unpack_record
 from trimq.wire.body.atomic import decode_atomic
 from trimq.wire.body.heartbeat import CheckClientRequest, HeartbeatData, LockRequest
 from trimq.wire.body.pop import BatchAckRequest, QueryAssignmentRequest
@@ -112,6 +113,24 @@ BEAT: Final[Right] = (Need(GROUP, (SUB,), _heartbeat_groups, True), Need(TOPIC, 
 LOCK: Final[Right] = (Need(GROUP, (SUB,), _locking_group), Need(TOPIC, (SUB,), _locked_topics, optional=True))
 CHECK: Final[Right] = (Need(TOPIC, (SUB,), _checked_topic), Need(GROUP, (SUB,), _checked_group))
 ASSIGN: Final[Right] = (Need(TOPIC, (SUB,), _assigned_topic), Need(GROUP, (SUB,), _assigned_group))
+
+
+def _record_topic(command: Command) -> Iterable[str]:
+    return [unpack_record(command.body).topic.decode(errors="replace")]
+
+
+TO_CLIENTS: Final[Mapping[int, Right]] = {
+    Code.CHECK_TRANSACTION_STATE: (Need(TOPIC, (PUB,), _record_topic),),
+    Code.CONSUME_MESSAGE_DIRECTLY: (Need(TOPIC, (SUB,), _record_topic), _USE),
+    Code.RESET_CONSUMER_CLIENT_OFFSET: (_READ, *use_group("group")),
+    Code.GET_CONSUMER_STATUS_FROM_CLIENT: (_READ, *use_group("group")),
+    Code.GET_CONSUMER_RUNNING_INFO: USE,
+    Code.PUSH_REPLY_MESSAGE_TO_CLIENT: LOGIN,
+}
+"""The rights that a client needs to receive a request from the broker. Other codes go to admins only.
+
+A notice of changed members (40) needs no row: it holds only the name of a group that its receiver is a member of.
+"""
 
 ACCOUNT_CODES: Final = frozenset({*range(50, 54), *range(3001, 3011), int(Code.LIST_AUDIT)})
 """Requests about accounts: they look, or write a line of the trail with the change itself."""

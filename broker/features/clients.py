@@ -14,6 +14,7 @@ from datetime import datetime
 
 import trio
 
+from broker.auth.accounts import Login
 from broker.features.consumer_groups import Members
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.pull import check_type, parse_failed
@@ -58,6 +59,7 @@ class ClientProcessor(Feature):
         super().__init__(replica)
         self._members = members
         self._registration = registration
+        self._state.on_accounts.append(self._evict_unauthorised)
 
     async def heartbeat(self, request: Request) -> bytes:
         """Code 34. Unknown consumer groups are created where that is on; a bad name is refused as a whole."""
@@ -72,18 +74,16 @@ class ClientProcessor(Feature):
         if request.reply.closed:
             return answer  # the client left meanwhile, and nobody would say so again
         self._check_totals(request.reply, data)  # again: other heartbeats may have been entered meanwhile
+        login = self._access.login_of(request.command)
         if self._config.strict_subscription:
             for each in known:
                 self._refuse_odd(request, data, each)
         now = trio.current_time()
-        changed = [each.groupName for each in known if self._enter(request, data, each)]
+        changed = [each.groupName for each in known if self._enter(request, data, each, login)]
+        language, version = language_name(request.command.language), request.command.version
         for producer in data.producerDataSet:
-            self._clients.put_producer(
-                producer.groupName,
-                Producer(
-                    request.reply, data.clientID, language_name(request.command.language), request.command.version, now
-                ),
-            )
+            member = Producer(request.reply, data.clientID, language, version, now, login)
+            self._clients.put_producer(producer.groupName, member)
         if changed:
             self._members.changed(changed)
         return answer
@@ -142,10 +142,10 @@ class ClientProcessor(Feature):
                 log.debug("consumer group not created now", extra={"group": group})
         return True
 
-    def _enter(self, request: Request, data: HeartbeatData, consumer: ConsumerData) -> bool:
-        return self._clients.put_consumer(
-            consumer.groupName, self._consumer(request, data, consumer), keep_subscriptions=data.withoutSub
-        )
+    def _enter(self, request: Request, data: HeartbeatData, consumer: ConsumerData, login: Login | None) -> bool:
+        member = self._consumer(request, data, consumer)
+        member.login = login
+        return self._clients.put_consumer(consumer.groupName, member, keep_subscriptions=data.withoutSub)
 
     @staticmethod
     def _consumer(request: Request, data: HeartbeatData, consumer: ConsumerData) -> Consumer:
@@ -233,6 +233,19 @@ class ClientProcessor(Feature):
         if self._store.on_reserve:
             ext["onReserve"] = "true"
         return encode_response(request.opaque, request.serialize, ResponseCode.SUCCESS, ext, body=ours.to_json())
+
+    def _evict_unauthorised(self) -> None:
+        """Accounts changed: remove the members whose next heartbeat would be refused."""
+        clients, may_stay = self._clients, self._access.may_stay
+        for name in clients.producer_groups():
+            for producer in clients.producers(name):
+                if not may_stay(producer.login, producer.link.peer):
+                    clients.unregister(producer.link, consumer_group="", producer_group=name)
+        for name, group in list(clients.consumer_groups().items()):
+            for link, member in list(group.members.items()):
+                if not may_stay(member.login, link.peer, name, member.subscriptions):
+                    clients.unregister(link, consumer_group=name, producer_group="")
+                    self._members.left(name, member.client_id, was_live=True, passed_on=False)
 
     def closed(self, link: Link) -> None:
         """A connection ended: its client is gone."""

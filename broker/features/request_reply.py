@@ -106,8 +106,8 @@ class ReplyProcessor(Feature):
         command = Command(code=RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT, ext=push.to_ext(), body=request.command.body)
         try:
             answer = await self._reach.ask(client_id, command, within_s=PUSH_S)
-        except ClientUnknown:
-            return f"push reply message fail, channel of <{client_id}> not found: the client that asked is gone"
+        except ClientUnknown as error:
+            return f"push reply message fail, channel of <{client_id}> not found: {error}"
         except ClientSilent:
             return f"push reply message to <{client_id}> fail: it did not take it within {PUSH_S:g} s"
         if answer.code != ResponseCode.SUCCESS:

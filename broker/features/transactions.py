@@ -184,8 +184,8 @@ class TransactionChecks(Feature):
     def __init__(self, replica: ReplicaContext, reach: ClientReach) -> None:
         super().__init__(replica)
         self._reach = reach
-        self._nowhere: dict[str, float] = {}
-        """Producer groups without a member at any replica → when to look again."""
+        self._nowhere: dict[tuple[str, str], float] = {}
+        """(Producer group, topic) without an authorised member at any replica → when to look again."""
         self._answered: dict[str, tuple[int, int]] = {}
         """Producer group → when the half message of its last answer was stored, and when that answer came."""
         self._opaque = 0
@@ -257,7 +257,12 @@ class TransactionChecks(Feature):
                 self._give_up(offset, half, record)
             else:
                 asked.append((offset, record))
-        reached = [(offset, record, link) for offset, record in asked if (link := self._producer(record)) is not None]
+        reached: list[tuple[int, Command, Link]] = []
+        for offset, record in asked:
+            question = self._question(record)
+            if links := self._reach.producers(_producer_group(record), question):
+                self._turn += 1  # in turn, since any of them may be stuck
+                reached.append((offset, question, links[self._turn % len(links)]))
         if len(reached) < len(asked):
             here = {offset for offset, _, _ in reached}
             await self._ask_elsewhere([each for each in asked if each[0] not in here])
@@ -268,36 +273,28 @@ class TransactionChecks(Feature):
         if not reached:
             return
         self._intake.put_ops([HalfChecked([offset for offset, _, _ in reached])])
-        for _, record, link in reached:
-            link.send(encode(self._question(record)))
+        for _, question, link in reached:
+            link.send(encode(question))
         self._counters.transactions_checked += len(reached)
 
     async def _ask_elsewhere(self, asked: list[tuple[int, Record]]) -> None:
         """Through other replicas: some clients stay connected to one that does not lead."""
-        groups: dict[str, list[tuple[int, Record]]] = {}
+        groups: dict[tuple[str, str], list[tuple[int, Record]]] = {}
         for each in asked:
-            groups.setdefault(_producer_group(each[1]), []).append(each)
+            groups.setdefault((_producer_group(each[1]), _real_topic(each[1])), []).append(each)
         told: list[int] = []
-        for group, halves in groups.items():
-            if trio.current_time() < self._nowhere.get(group, 0.0):
+        for (group, topic), halves in groups.items():
+            if trio.current_time() < self._nowhere.get((group, topic), 0.0):
                 continue
             if await self._reach.tell_producer(group, [self._question(record) for _, record in halves]):
-                self._nowhere.pop(group, None)
+                self._nowhere.pop((group, topic), None)
                 told += [offset for offset, _ in halves]
             else:
-                self._nowhere[group] = trio.current_time() + NOWHERE_S
+                self._nowhere[group, topic] = trio.current_time() + NOWHERE_S
         open_halves = self._intake.view.tables.transactions.open
         if told := [offset for offset in told if offset in open_halves]:
             self._intake.put_ops([HalfChecked(told)])
             self._counters.transactions_checked += len(told)
-
-    def _producer(self, record: Record) -> Link | None:
-        """A live connection of the producer group; in turn, since any of them may be stuck."""
-        producers = self._clients.producers(_producer_group(record))
-        if not producers:
-            return None
-        self._turn += 1
-        return producers[self._turn % len(producers)].link
 
     def _can_ask(self, record: Record) -> bool:
         """Whether a check request can name this message: its id may be too long for a header."""
@@ -373,8 +370,8 @@ class TransactionProcessor(Feature):
         if await self._is_elsewhere(header, passed_on="hops" in request.ext):
             raise IsLogical
         half = await self._half(header)
-        self._check(half, header)
         self._access.require(request, PUB, _real_topic(half))
+        self._check(half, header)
         if header.from_transaction_check:
             self._checks.answered(header.producer_group, half)
         ended = self._intake.view.tables.transactions.ended.get(half.queue_offset)

@@ -20,6 +20,7 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from broker.auth.accounts import Login
 from trimq.message.names import RETRY_PREFIX
 from trimq.message.tags import FilterError, TagFilter, parse_tags
 
@@ -183,6 +184,7 @@ class Consumer:
     from_where: str
     subscriptions: dict[str, Subscription]
     seen: float
+    login: Login | None = None
     _wanted: dict[str, tuple[str, str]] | None = field(default=None, repr=False, compare=False)
 
     def wanted(self) -> dict[str, tuple[str, str]]:
@@ -209,6 +211,7 @@ class Producer:
     language: str
     version: int
     seen: float
+    login: Login | None = None
 
 
 @dataclass(slots=True)
@@ -284,8 +287,10 @@ class ClientTable:
         self._consumers: dict[str, ConsumerGroup] = {}
         self._producers: dict[str, dict[Link, Producer]] = {}
         self._links: dict[Link, tuple[set[str], set[str]]] = {}
-        self._by_id: dict[str, dict[Link, None]] = {}
+        self._by_id: dict[str, dict[Link, Login | None]] = {}
         """Client id → its connections, oldest first."""
+        self._accounts: dict[str, dict[str, float]] = {}
+        """Client id → the accounts that used it → when they last did. It outlasts their connections."""
         self._ids: dict[Link, dict[str, None]] = {}
         """The other way round; more than one id only for an odd client."""
         self.doubles = Doubles()
@@ -321,21 +326,28 @@ class ClientTable:
         members = {group: self._consumers[group].members[link] for group in sorted(consumers)}
         return members, set(producers), set(self._ids.get(link, ()))
 
-    def find(self, client_id: str, group: str = "") -> Link | None:
-        """The newest connection of a client; with `group`, of the member of that consumer group."""
+    def find(self, client_id: str, group: str = "") -> list[tuple[Link, Login | None]]:
+        """The connections of a client, newest first; with `group`, those of its members of that consumer group."""
         if group:
             found = self._consumers.get(group)
             members = reversed(found.members.values()) if found is not None else ()
-            return next((member.link for member in members if member.client_id == client_id), None)
-        return next(reversed(self._by_id.get(client_id, {})), None)
+            return [(member.link, member.login) for member in members if member.client_id == client_id]
+        return list(reversed(self._by_id.get(client_id, {}).items()))
+
+    def is_contested(self, client_id: str) -> bool:
+        """Whether several accounts have used this client id within `SILENCE_S`."""
+        return len(self._accounts.get(client_id, ())) > 1
 
     # --- changing
 
-    def _known(self, link: Link, client_id: str, now: float) -> tuple[set[str], set[str]]:
+    def _known(self, member: Consumer | Producer) -> tuple[set[str], set[str]]:
         """The groups of a connection, by kind; enters its client id."""
+        link, client_id, now = member.link, member.client_id, member.seen
+        if member.login is not None:
+            self._accounts.setdefault(client_id, {})[member.login.name] = now
         if not getattr(link, "one_of_several", False):
             self.doubles.spoke(client_id, link, now)
-        self._by_id.setdefault(client_id, {}).setdefault(link)
+        self._by_id.setdefault(client_id, {})[link] = member.login
         self._ids.setdefault(link, {}).setdefault(client_id)
         return self._links.setdefault(link, (set(), set()))
 
@@ -346,7 +358,7 @@ class ClientTable:
         that the heartbeat leaves out are dropped. `keep_subscriptions` is a heartbeat that repeats none.
         """
         table = self._consumers.setdefault(group, ConsumerGroup(group))
-        self._known(consumer.link, consumer.client_id, consumer.seen)[0].add(group)
+        self._known(consumer)[0].add(group)
         known = table.members.get(consumer.link)
         table.members[consumer.link] = consumer
         changed = known is None or consumer.follow(known, None if keep_subscriptions else consumer.subscriptions)
@@ -356,7 +368,7 @@ class ClientTable:
 
     def put_producer(self, group: str, producer: Producer) -> None:
         self._producers.setdefault(group, {})[producer.link] = producer
-        self._known(producer.link, producer.client_id, producer.seen)[1].add(group)
+        self._known(producer)[1].add(group)
 
     def unregister(self, link: Link, *, consumer_group: str, producer_group: str) -> list[str]:
         """A client leaves. Returns the consumer groups that changed."""
@@ -386,6 +398,10 @@ class ClientTable:
             for link, producer in list(members.items()):
                 if now - producer.seen > SILENCE_S:
                     self._drop_producer(name, link)
+        for client_id, accounts in list(self._accounts.items()):
+            self._accounts[client_id] = {name: seen for name, seen in accounts.items() if now - seen <= SILENCE_S}
+            if not self._accounts[client_id]:
+                del self._accounts[client_id]
         return sorted(changed)
 
     def _drop_consumer(self, name: str, link: Link) -> bool:

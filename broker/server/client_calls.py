@@ -12,6 +12,9 @@ connected to. A consumer heartbeats to all replicas, a producer of Java's only t
 reply (324) may reach a leader that has never heard of the client that waits for it, while another replica holds its
 connection. A client that is not connected here is looked for at the other members (`broker.replication.forwarding`):
 each asks the client on its own connection and sends the answer back.
+
+**Authorisation.** The replica that has the connection checks the client's account against `rights.TO_CLIENTS`. A client
+without the right counts as not connected.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from dataclasses import dataclass, field
 import trio
 from msgspec.structs import replace
 
+from broker.auth.access import Access
 from broker.metadata.clients import ClientTable, Link
 from broker.replication.forwarding import ANSWERED, SILENT, UNKNOWN, Asked, Relay, Told
 from trimq.errors import ProtocolError
@@ -83,24 +87,43 @@ class ClientCalls:
 
 
 class ClientUnknown(Exception):
-    """No replica of this group that can be reached has a connection of this client."""
+    """No replica of this group that can be reached has a connection of this client that may get the request."""
 
 
 class ClientReach:
     """Asks and tells clients of one replica group."""
 
-    def __init__(self, clients: ClientTable, calls: ClientCalls, relay: Relay) -> None:
+    def __init__(self, clients: ClientTable, calls: ClientCalls, relay: Relay, access: Access) -> None:
+        self._access = access
         self._clients = clients
         self._calls = calls
         self._relay = relay
         relay.serve = self._asked
+
+    def producers(self, group: str, command: Command) -> list[Link]:
+        """The connections here of a producer group's members that may receive this request."""
+        members = self._clients.producers(group)
+        return [each.link for each in members if self._access.may_receive(each.login, each.link.peer, command)]
+
+    def _link(self, client_id: str, group: str, command: Command) -> Link | None:
+        """The newest connection here of a client that may receive this request."""
+        if self._is_ambiguous(client_id, group):
+            return None
+        found = self._clients.find(client_id, group)
+        return next((link for link, login in found if self._access.may_receive(login, link.peer, command)), None)
+
+    def _is_ambiguous(self, client_id: str, group: str) -> bool:
+        """Clients choose their ids. Where the id alone names the receiver, it must belong to one account."""
+        return not group and self._clients.is_contested(client_id)
 
     async def ask(self, client_id: str, command: Command, *, group: str = "", within_s: float) -> Command:
         """The client's answer, from whichever replica it is connected to; `group`: as a member of this consumer group.
 
         Raises `ClientUnknown`, or `ClientSilent` when it is connected and does not answer in time.
         """
-        link = self._clients.find(client_id, group)
+        if self._is_ambiguous(client_id, group):
+            raise ClientUnknown(f"another account uses the client id {client_id} too")
+        link = self._link(client_id, group, command)
         if link is not None:
             return await self._calls.ask(link, command, within_s=within_s)
         told = await self._relay.ask(Asked(client_id, group, within_s, encode(command)))
@@ -116,7 +139,7 @@ class ClientReach:
     def tell(self, client_id: str, command: Command, *, group: str = "") -> None:
         """Send a request that wants no answer to the client, if a reachable replica has a connection of it."""
         command.flag |= FLAG_ONEWAY
-        link = self._clients.find(client_id, group)
+        link = self._link(client_id, group, command)
         if link is not None:
             link.send(encode(command))
         else:
@@ -125,7 +148,7 @@ class ClientReach:
     async def tell_producer(self, group: str, commands: Sequence[Command]) -> bool:
         """Send oneway requests to a producer of this group that is connected to another replica. False: none is.
 
-        Only the first one waits for an answer.
+        Only the first one waits for an answer, so all must need the same right.
         """
         first, *others = (Asked(ANY_PRODUCER, group, 0.0, encode(each)) for each in commands)
         if (await self._relay.ask(first)).code == UNKNOWN:
@@ -136,15 +159,14 @@ class ClientReach:
 
     async def _asked(self, asked: Asked) -> Told:
         """A question of another member: is the client here, and what does it say?"""
-        if asked.client_id == ANY_PRODUCER:
-            producers = self._clients.producers(asked.group)
-            link = producers[-1].link if producers else None
-        else:
-            link = self._clients.find(asked.client_id, asked.group)
-        if link is None:
-            return Told(UNKNOWN)
         try:
             command = decode(asked.frame[4:])
+            if asked.client_id == ANY_PRODUCER:
+                link = next(reversed(self.producers(asked.group, command)), None)
+            else:
+                link = self._link(asked.client_id, asked.group, command)
+            if link is None:
+                return Told(UNKNOWN)
             if command.is_oneway:
                 link.send(asked.frame)
                 return Told(SILENT)

@@ -356,7 +356,8 @@ class ClientAdmin(Feature):
         except ClientUnknown:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"The Consumer <{group}> <{client_id}> not online: no replica of this group has its connection",
+                f"The Consumer <{group}> <{client_id}> not online: no replica of this group has its connection"
+                + (", or its account lacks the right to receive this" if self._access.on else ""),
             ) from None
         except ClientSilent as error:
             raise Refused(ResponseCode.CONSUME_MSG_TIMEOUT, f"the consumer gave no answer: {error}") from None
