@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from broker.auth.access import Access, look_ahead
+from broker.auth.retry_owners import RetryOwners
 from broker.config import BrokerConfig, BrokerRole, FlushDiskType, Strategy
 from broker.extensions import Extensions
 from broker.features.admin.accounts import AccountAdmin
@@ -252,8 +253,10 @@ class Wiring:
             required=config.accounts_required,
             trace_topic=config.trace_topic_name,
             before_login=extensions.login,
+            owners=RetryOwners(state),
         )
         state.on_accounts.append(access.changed)
+        state.on_groups.append(access.changed)
         replica = ReplicaContext(
             config, state, store, intake, replicator, clients, self.env.clock, counters, access, extensions.screen
         )

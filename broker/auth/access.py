@@ -25,6 +25,7 @@ import trio
 
 from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account, Login
 from broker.auth.decisions import Decider
+from broker.auth.retry_owners import RetryOwners
 from broker.auth.rights import ADMIN, OPEN, TO_CLIENTS, Need, Right
 from broker.log.requests import Refused
 from broker.metadata.accounts import AccountPut
@@ -81,6 +82,7 @@ class Access:
         required: bool = False,
         trace_topic: str = "",
         before_login: Callable[[str, str], None] | None = None,
+        owners: RetryOwners | None = None,
     ) -> None:
         self.on = False
         """Whether requests are checked at all."""
@@ -92,7 +94,8 @@ class Access:
         self._required = required
         self._before_login = before_login
         """Asks extensions about an account and its address, at every request. Raises `Refused`."""
-        self.decide = Decider(cluster, trace_topic).decide
+        decider = Decider(cluster, trace_topic, owners)
+        self.decide, self.is_stable = decider.decide, decider.is_stable
         self._remembered: dict[_Asked, bool] = {}
         self._known: dict[str, dict[bytes, fast_login.Key]] = {}
         """By address: what `read_signed` says of requests that were admitted → the account's newest secret."""
@@ -103,7 +106,7 @@ class Access:
         self.changed()
 
     def changed(self) -> None:
-        """An account was made, changed or deleted."""
+        """An account or a consumer group was created, changed or deleted."""
         self.on = self._required or self.has_accounts()
         self._remembered.clear()
         self._known.clear()
@@ -136,7 +139,7 @@ class Access:
             raise ProtocolError(f"request {code} has an unusual header")
         right = rights.get(code, ADMIN)
         refusal = self._refusal(command, reply.peer, right)
-        if refusal is None and right is not OPEN and _is_told_by_fields(right) and self._before_login is None:
+        if refusal is None and right is not OPEN and self._before_login is None and self._is_cacheable(command, right):
             self._remember(command, frame, host_of(reply.peer))
         if refusal is not None:
             self.refused += 1
@@ -147,6 +150,15 @@ class Access:
                 )
             return False
         return True
+
+    def _is_cacheable(self, command: Command, right: Right) -> bool:
+        """Whether every request with the same naming fields is allowed too, until `changed` is called."""
+        group = command.ext.get("consumerGroup", "")
+        return all(
+            (need.by_fields(command) if callable(need.names) else _NAMING.issuperset(need.names))
+            and all(self.is_stable(need.kind, name, group) for name in _names(need, command))
+            for need in right
+        )
 
     def _remember(self, command: Command, frame: bytes, address: str) -> None:
         """The next request like this one only needs its signature looked at."""
@@ -204,16 +216,19 @@ class Access:
         raise _refused(f"no account {name[:64]!r} with this secret, or it is disabled")
 
     def _meet(self, account: Account, need: Need, command: Command, address: str) -> None:
-        if callable(need.names):
-            names: Iterable[str] = need.names(command)
-        else:
-            names = [command.ext[field] for field in need.names if command.ext.get(field)]
+        names, group = _names(need, command), command.ext.get("consumerGroup", "")
         if need.kind == CLUSTER:
             names = (self._cluster,)
         elif not names and not need.optional:
             names = ("*",)  # it means all there are, which only a pattern for all of them matches
         for name in names:
-            if not self._may(account, need.kind, name, need.actions, address, command.ext.get("consumerGroup", "")):
+            if not self._may(account, need.kind, name, need.actions, address, group):
+                decision = self.decide(account, need.kind, name, need.actions, address, group)
+                if decision.conflict:
+                    raise _refused(
+                        f"{account.name} may not do this: {decision.reason}. Choose another name for the consumer"
+                        " group, or grant the rights on that one too"
+                    )
                 raise _refused(_explain(account, need, name, address))
 
     # --- connected clients
@@ -307,12 +322,16 @@ class Access:
         if known is None:
             if len(self._remembered) >= REMEMBERED_MAX:
                 self._remembered.clear()
-            known = self._remembered[asked] = self.decide(account, kind, name, actions, address, group).allowed
+            known = self.decide(account, kind, name, actions, address, group).allowed
+            if self.is_stable(kind, name, group):
+                self._remembered[asked] = known
         return known
 
 
-def _is_told_by_fields(right: Right) -> bool:
-    return all(not callable(need.names) and _NAMING.issuperset(need.names) for need in right)
+def _names(need: Need, command: Command) -> Iterable[str]:
+    if callable(need.names):
+        return need.names(command)
+    return [command.ext[field] for field in need.names if command.ext.get(field)]
 
 
 def _refused(text: str) -> Refused:

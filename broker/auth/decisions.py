@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account, Policy
+from broker.auth.retry_owners import Owner, RetryOwners
 from trimq.message.names import DLQ_PREFIX, RETRY_PREFIX, is_reserved, reply_topic
 
 __all__ = ["Decider", "Decision"]
@@ -21,12 +22,15 @@ READERS: Final = "TRIMQ_PULL"
 class Decision(NamedTuple):
     allowed: bool
     reason: str
+    conflict: bool = False
+    """It is denied because the name leads to another group's retry topic."""
 
 
 class Decider:
     """The rules of one cluster."""
 
-    def __init__(self, cluster: str, trace_topic: str) -> None:
+    def __init__(self, cluster: str, trace_topic: str, owners: RetryOwners | None) -> None:
+        self._owners = owners
         self._cluster = cluster
         self._open_topics = {trace_topic, reply_topic(cluster)}
 
@@ -44,8 +48,8 @@ class Decider:
         for action in actions:
             if kind == TOPIC:
                 decision = self._topic(account, name, action, address, group)
-            elif (kind, name, actions) == (GROUP, READERS, (SUB,)):
-                decision = Decision(True, "every account may read without a consumer group")
+            elif kind == GROUP and actions == (SUB,):
+                decision = self._use_group(account, name, address)
             else:
                 decision = _of(account.deciding(kind, self._cluster if kind == CLUSTER else name, action, address))
             if decision.allowed:
@@ -55,6 +59,22 @@ class Decider:
     def _mixes_topics(self, topic: str) -> bool:
         """Whether reading it shows messages of any topic. `*` stands for a request that names no topic."""
         return topic == "*" or is_reserved(topic) or topic in self._open_topics
+
+    def is_stable(self, kind: str, name: str, group: str = "") -> bool:
+        """Whether decisions on this name hold until accounts or consumer groups change."""
+        if self._owners is None or not (kind == GROUP or name.startswith(RETRY_PREFIX)):
+            return True
+        if kind == GROUP:
+            return not self._owners.has_rival(name, name) or self._owners.of(name) == [Owner(name)]
+        name = name.removeprefix(RETRY_PREFIX)
+        return not self._owners.has_rival(name, group or name)
+
+    def _use_group(self, account: Account, group: str, address: str) -> Decision:
+        if group == READERS:
+            return Decision(True, "every account may read without a consumer group")
+        decision = _of(account.deciding(GROUP, group, SUB, address))
+        # Its first use creates a group, which then owns the retry topic of its name.
+        return self._retries(account, group, SUB, address, "") if decision.allowed else decision
 
     def _topic(self, account: Account, topic: str, action: str, address: str, group: str) -> Decision:
         if action == PUB and topic in self._open_topics:
@@ -70,12 +90,20 @@ class Decider:
             return self._retries(account, topic.removeprefix(RETRY_PREFIX), on_group, address, group)
         return _of(policy)
 
-    def _retries(self, account: Account, owner: str, action: str, address: str, group: str) -> Decision:
-        """The retry topic of a pop consumer is named `group_topic`."""
-        topic = owner.removeprefix(f"{group}_") if group else owner
-        if topic != owner and account.may(GROUP, group, (SUB,), address) and account.may(TOPIC, topic, (SUB,), address):
-            return Decision(True, f"it may read {topic} as {group}")
-        return _of(account.deciding(GROUP, owner, action, address))
+    def _retries(self, account: Account, name: str, action: str, address: str, group: str) -> Decision:
+        """A retry topic needs the rights of all who use it. An unused one needs those of the requester."""
+        owners = self._owners.of(name) if self._owners is not None else []
+        popping = Owner(group, name.removeprefix(f"{group}_")) if group and name.startswith(f"{group}_") else None
+        decision = _of(None)
+        for owner in owners or [popping or Owner(name)]:
+            if not (owner.topic and owner.group == READERS):
+                decision = _of(account.deciding(GROUP, owner.group, action, address))
+            if owner.topic and (decision.allowed or owner.group == READERS):
+                decision = self._topic(account, owner.topic, action, address, "")
+            if not decision.allowed:
+                reason = f"{RETRY_PREFIX}{name} is the retry topic of {owner}"
+                return Decision(False, reason, conflict=True) if owners and owner.group != group else decision
+        return decision
 
 
 def _names_exactly(policy: Policy | None, topic: str) -> bool:

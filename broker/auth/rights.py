@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC
+from trimq.message.pop import pop_retry_topic
 from trimq.message.record import unpack_record
 from trimq.wire.body.atomic import decode_atomic
 from trimq.wire.body.heartbeat import CheckClientRequest, HeartbeatData, LockRequest
@@ -28,6 +29,8 @@ class Need(NamedTuple):
     """Ext fields with the names, of which each that is there counts; or what finds them in the body."""
     optional: bool = False
     """A request that names none means none; otherwise it means all there are."""
+    by_fields: Callable[[Command], bool] = lambda command: False
+    """Where `names` is a function: whether its result follows from the request's topic and group fields alone."""
 
 
 Right = tuple[Need, ...]
@@ -50,6 +53,14 @@ USE: Final[Right] = (_USE,)
 CONSUME: Final[Right] = (_READ, _USE)
 LEAVE: Final[Right] = (_USE._replace(optional=True),)
 SEE_TOPIC: Final[Right] = (Need(TOPIC, SEE, ("topic",)),)
+
+
+def _pop_retry_topic(command: Command) -> Iterable[str]:
+    return [pop_retry_topic(command.ext.get("topic", ""), command.ext.get("consumerGroup", ""))]
+
+
+POP: Final[Right] = (*CONSUME, Need(TOPIC, (SUB,), _pop_retry_topic, by_fields=lambda command: True))
+"""A pop reads its retry topic too."""
 
 
 def use_group(field: str) -> Right:

@@ -21,6 +21,7 @@ from broker.auth.rights import (
     LOGIN,
     LOOK,
     OPEN,
+    POP,
     READ,
     SEE_TOPIC,
     SEND,
@@ -136,14 +137,14 @@ def make_routes(serving: Processors, lanes: Lanes) -> Mapping[int, Route]:
         Code.LITE_PULL_MESSAGE: pull,
         Code.UPDATE_CONSUMER_OFFSET: hot(decode_update_offset, serving.offsets.update, Needs.ADMITTING, right=CONSUME),
         # pop
-        Code.POP_MESSAGE: hot(decode_pop, serving.pop.pop, Needs.ADMITTING, right=CONSUME),
-        Code.NOTIFICATION: hot(decode_notification, serving.pop.notification, Needs.ADMITTING, right=CONSUME),
+        Code.POP_MESSAGE: hot(decode_pop, serving.pop.pop, Needs.ADMITTING, right=POP),
+        Code.NOTIFICATION: hot(decode_notification, serving.pop.notification, Needs.ADMITTING, right=POP),
         Code.ACK_MESSAGE: hot(decode_ack, serving.acks.ack, Needs.ADMITTING, right=CONSUME),
         Code.CHANGE_MESSAGE_INVISIBLETIME: hot(
             decode_change_invisible, serving.acks.change_invisible, Needs.ADMITTING, right=CONSUME
         ),
         Code.BATCH_ACK_MESSAGE: slow(serving.acks.batch_ack, client, Needs.ADMITTING, right=CONSUME_ALL),
-        Code.PEEK_MESSAGE: slow(serving.pop_questions.peek, query, leader, right=CONSUME),
+        Code.PEEK_MESSAGE: slow(serving.pop_questions.peek, query, leader, right=POP),
         Code.POLLING_INFO: slow(
             serving.pop_questions.polling_info, query, leader, right=(*SEE_TOPIC, *see_group("consumerGroup"))
         ),

@@ -364,7 +364,7 @@ class AccountAdmin(Feature):
     def _decision(self, account: Account, action: str, request: Request) -> dict[str, str]:
         kind, _, name = request.ext.get("resource", "").partition(":")
         address = request.ext.get("address") or host_of(request.reply.peer)
-        allowed, reason = self._access.decide(account, kind, name, (action,), address)
+        allowed, reason, _ = self._access.decide(account, kind, name, (action,), address)
         return {"allowed": str(allowed).lower(), "why": reason}
 
     def _user(self, account: Account) -> UserInfo:

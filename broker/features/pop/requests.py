@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from broker.auth.accounts import TOPIC
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.offsets import FirstOffset, NotInMemory
 from broker.features.pop.choosing import (
@@ -67,6 +68,7 @@ from trimq.message.pop import (
     format_counts,
     format_offsets,
     format_starts,
+    pop_retry_topic,
     real_topic,
 )
 from trimq.message.record import Record, pack_record, unpack_record
@@ -262,6 +264,8 @@ class PopProcessor(Feature):
         self._filters = FilterCache()
         self._disk = disk
         revive.visible_again = self.waking.visible_again
+        self._state.on_groups.append(self._release_ambiguous)
+        self._state.on_topics.append(self._release_ambiguous)
 
     # --- requests
 
@@ -495,6 +499,13 @@ class PopProcessor(Feature):
         """Whoever waits asks again, and is checked again."""
         for wait in self.waits.take_all():
             self._respond(wait, ResponseCode.POLLING_TIMEOUT, "accounts changed", {})
+
+    def _release_ambiguous(self) -> None:
+        """A held pop whose retry topic may now be another group's has to be authorised again."""
+        for group, topic in self.waits.pairs() if self._access.on else ():
+            if not self._access.is_stable(TOPIC, pop_retry_topic(topic, group), group):
+                for wait in self.waits.waiting((group, topic)):
+                    self._respond(wait, ResponseCode.POLLING_TIMEOUT, "consumer groups changed", {})
 
     def role_changed(self, event: RoleEvent) -> None:
         """Nobody is held by a replica that does not lead: the client asks again and finds the leader."""
