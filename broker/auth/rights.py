@@ -18,6 +18,7 @@ from trimq.wire.body.heartbeat import CheckClientRequest, HeartbeatData, LockReq
 from trimq.wire.body.pop import BatchAckRequest, QueryAssignmentRequest
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.command import Command
+from trimq.wire.headers.admin import ConsumeStatsHeader
 
 
 class Need(NamedTuple):
@@ -71,6 +72,19 @@ def use_group(field: str) -> Right:
 def see_group(field: str) -> Right:
     """The state of the group that this field names."""
     return (Need(GROUP, SEE, (field,)),)
+
+
+def see_progress(field: str) -> Right:
+    """The state of that group in the topic of the request."""
+    return (*see_group(field), *SEE_TOPIC)
+
+
+def _listed_topics(command: Command) -> Iterable[str]:
+    return ConsumeStatsHeader.from_ext(command.ext).topics()
+
+
+CONSUME_STATS: Final[Right] = (*see_group("consumerGroup"), Need(TOPIC, SEE, _listed_topics, optional=True))
+"""Without a topic, the handler leaves out those that the account may not see."""
 
 
 def _in_batch(command: Command) -> Iterable[str]:

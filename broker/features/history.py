@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 import cbor2
 import trio
 
+from broker.auth.accounts import TOPIC
 from broker.features.feature import Feature, Peers, ReplicaContext
 from broker.features.pop.choosing import INVISIBLE_MAX_MS
 from broker.metadata import ops
@@ -302,11 +303,14 @@ class History(Feature):
             return request.success(body=Places(more=True).to_json())
         async with self._searching:
             try:
-                return request.success(body=(await self._search(header)).to_json())
+                found = await self._search(header)
             except LookupError:
                 raise _refused(f"retention has deleted the log of that time at {self._config.broker_name}") from None
             except (StoreError, OSError) as error:
                 raise Refused(ResponseCode.SYSTEM_ERROR, f"the log cannot be read: {error}") from None
+        topics = [topic for topic in found.topics if self._access.sees(request, TOPIC, topic)]
+        offsets = [row for row in found.offsets if self._access.sees(request, TOPIC, row[0])]
+        return request.success(body=Places(topics=topics, offsets=offsets, more=found.more).to_json())
 
     async def _search(self, header: _StoodHeader) -> Places:
         until = trio.current_time() + WORK_S

@@ -28,6 +28,7 @@ from broker.auth.rights import (
     SEND_ALL,
     USE,
     see_group,
+    see_progress,
     use_group,
 )
 from broker.features.admin.routes import Administration, admin_routes, guarded
@@ -145,9 +146,7 @@ def make_routes(serving: Processors, lanes: Lanes) -> Mapping[int, Route]:
         ),
         Code.BATCH_ACK_MESSAGE: slow(serving.acks.batch_ack, client, Needs.ADMITTING, right=CONSUME_ALL),
         Code.PEEK_MESSAGE: slow(serving.pop_questions.peek, query, leader, right=POP),
-        Code.POLLING_INFO: slow(
-            serving.pop_questions.polling_info, query, leader, right=(*SEE_TOPIC, *see_group("consumerGroup"))
-        ),
+        Code.POLLING_INFO: slow(serving.pop_questions.polling_info, query, leader, right=see_progress("consumerGroup")),
         Code.QUERY_ASSIGNMENT: slow(serving.assignments.query, client, leader, right=ASSIGN),
         Code.GET_ROUTEINFO_BY_TOPIC: slow(serving.assignments.route, query, right=SEE_TOPIC),
         Code.SET_MESSAGE_REQUEST_MODE: slow(serving.assignments.set_mode, admin, leader),
@@ -187,7 +186,7 @@ def make_routes(serving: Processors, lanes: Lanes) -> Mapping[int, Route]:
         # consumers
         Code.GET_CONSUMER_LIST_BY_GROUP: slow(consumers.consumer_list, client, reading, right=USE),
         Code.MATCH_TOPICS: slow(serving.assignments.match, client, leader, right=USE),
-        Code.QUERY_CONSUMER_OFFSET: slow(consumers.query_offset, client, reading, right=see_group("consumerGroup")),
+        Code.QUERY_CONSUMER_OFFSET: slow(consumers.query_offset, client, reading, right=see_progress("consumerGroup")),
         Code.GET_MAX_OFFSET: slow(consumers.max_offset, client, reading, right=SEE_TOPIC),
         Code.GET_MIN_OFFSET: slow(consumers.min_offset, client, reading, right=SEE_TOPIC),
         Code.SEARCH_OFFSET_BY_TIMESTAMP: slow(consumers.search_offset, query, reading, right=SEE_TOPIC),

@@ -100,8 +100,9 @@ async def test_every_request_is_served_to_those_whom_the_table_names(autojump_cl
             needs = RIGHTS.get(code, ADMIN)
             for user in (nobody, thief):
                 assert await admits(user, code) is (needs is OPEN), code
+            named = [need for need in needs if code in BODIES or not (callable(need.names) and need.optional)]
             wanted = {
-                name: needs is OPEN or (needs is not ADMIN and all(meets(need, held) for need in needs))
+                name: needs is OPEN or (needs is not ADMIN and all(meets(need, held) for need in named))
                 for name, held in HOLDERS.items()
             }
             assert {name: await admits(user, code, name) for name, user in users.items()} == wanted, code

@@ -10,6 +10,7 @@ from fnmatch import fnmatchcase
 
 import trio
 
+from broker.auth.accounts import TOPIC
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.offsets import OffsetCommits
 from broker.features.statistics import Statistics
@@ -55,7 +56,8 @@ class ProgressAdmin(Feature):
         lookups = iter(range(TIMES_MAX))
         table: dict[MQ, OffsetWrapper] = {}
         for info in [each for each in asked if each is not None] if asked else self._read_by(group):
-            table |= await self._queues(group, info, lookups, physical=request.command.is_of_java_5)
+            if self._access.sees(request, TOPIC, info.name):
+                table |= await self._queues(group, info, lookups, physical=request.command.is_of_java_5)
         tps = sum(self._statistics.finished_per_s(topic, group.name) for topic in {queue.topic for queue in table})
         return request.success(body=ConsumeStats(consumeTps=tps, offsetTable=table).to_json())
 
@@ -167,7 +169,8 @@ class ProgressAdmin(Feature):
         group = self._state.groups.get(header.group)
         if group is not None:
             names |= {info.name for info in self._topics_of(group)}
-        return request.success(body=TopicList(topicList=sorted(names)).to_json())
+        shown = sorted(name for name in names if self._access.sees(request, TOPIC, name))
+        return request.success(body=TopicList(topicList=shown).to_json())
 
     async def subscription(self, request: Request) -> bytes:
         """Code 345: how a connected group subscribes to a topic; nothing when it does not."""

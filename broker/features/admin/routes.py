@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from broker.auth.access import Access
-from broker.auth.rights import LOGIN, LOOK, SEE_TOPIC, see_group
+from broker.auth.rights import CONSUME_STATS, LOGIN, LOOK, SEE_TOPIC, see_group, see_progress
 from broker.features.admin.accounts import AccountAdmin
 from broker.features.admin.broker import BrokerAdmin, Inspection, Upkeep
 from broker.features.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
@@ -104,16 +104,16 @@ def admin_routes(serving: Administration, lane: Lane, allowed: Sequence[str]) ->
         Code.GET_ALL_SUBSCRIPTIONGROUP_CONFIG: slow(groups.all_groups, lane, right=LOGIN),
         Code.GET_SUBSCRIPTIONGROUP_CONFIG: slow(groups.one_group, lane, leader, right=see_group("group")),
         # how they stand
-        Code.GET_CONSUME_STATS: slow(progress.progress, lane, leader, right=see_group("consumerGroup")),
+        Code.GET_CONSUME_STATS: slow(progress.progress, lane, leader, right=CONSUME_STATS),
         Code.GET_BROKER_CONSUME_STATS: slow(progress.all_progress, lane, leader, right=LOOK),
-        Code.QUERY_CONSUME_TIME_SPAN: slow(progress.time_spans, lane, leader, right=see_group("group")),
-        Code.QUERY_CORRECTION_OFFSET: slow(progress.corrections, lane, leader, right=see_group("compareGroup")),
+        Code.QUERY_CONSUME_TIME_SPAN: slow(progress.time_spans, lane, leader, right=see_progress("group")),
+        Code.QUERY_CORRECTION_OFFSET: slow(progress.corrections, lane, leader, right=see_progress("compareGroup")),
         Code.QUERY_TOPICS_BY_CONSUMER: slow(progress.topics, lane, right=see_group("group")),
-        Code.QUERY_SUBSCRIPTION_BY_CONSUMER: slow(progress.subscription, lane, right=see_group("group")),
+        Code.QUERY_SUBSCRIPTION_BY_CONSUMER: slow(progress.subscription, lane, right=see_progress("group")),
         Code.CLONE_GROUP_OFFSET: slow(serving.offsets.clone, lane, leader),
         Code.INVOKE_BROKER_TO_RESET_OFFSET: slow(serving.offsets.reset, lane, leader),
         Code.INVOKE_BROKER_TO_GET_CONSUMER_STATUS: slow(
-            serving.offsets.positions, lane, leader, right=see_group("group")
+            serving.offsets.positions, lane, leader, right=see_progress("group")
         ),
         # connected clients
         Code.GET_CONSUMER_CONNECTION_LIST: slow(groups.consumers, lane, right=see_group("consumerGroup")),
