@@ -7,10 +7,15 @@ position in the log, the route has what can be known before, and the handler ask
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC
+from trimq.errors import RecordError
+from trimq.message.batch import iter_batch
+from trimq.message.names import is_derived
 from trimq.message.pop import pop_retry_topic
 from trimq.message.record import unpack_record
 from trimq.wire.body.atomic import decode_atomic
@@ -47,8 +52,28 @@ LOOK: Final[Right] = (Need(CLUSTER, (GET,), ()),)
 
 _READ: Final = Need(TOPIC, (SUB,), ("topic",))
 _USE: Final = Need(GROUP, (SUB,), ("consumerGroup",))
-SEND: Final[Right] = (Need(TOPIC, (PUB,), ("topic", "b")),)
-"""Both spellings of the header: whichever is read, it was looked at."""
+_ORIGIN: Final = re.compile(rb"(?:^|\x02)RETRY_TOPIC\x01([^\x02]+)")
+
+
+def _is_ordinary_send(command: Command) -> bool:
+    return not any(is_derived(command.ext.get(field, "")) for field in ("topic", "b"))
+
+
+def _claimed_origins(command: Command) -> Iterable[str]:
+    """The topics from which messages for a retry or dead-letter topic claim to come. A redrive stores them there."""
+    if _is_ordinary_send(command):
+        return ()
+    texts = [command.ext.get(field, "").encode(errors="replace") for field in ("properties", "i")]
+    with suppress(RecordError):  # it is no batch
+        texts += [each.properties for each in iter_batch(command.body)] if b"RETRY_TOPIC" in command.body else ()
+    return {topic.decode(errors="replace") for text in texts for topic in _ORIGIN.findall(text)}
+
+
+SEND: Final[Right] = (
+    Need(TOPIC, (PUB,), ("topic", "b")),
+    Need(TOPIC, (SUB,), _claimed_origins, optional=True, by_fields=_is_ordinary_send),
+)
+"""Both spellings of the header are checked, whichever the handler reads."""
 READ: Final[Right] = (_READ,)
 USE: Final[Right] = (_USE,)
 CONSUME: Final[Right] = (_READ, _USE)
