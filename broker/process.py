@@ -28,6 +28,7 @@ from broker.config import BrokerConfig, ConfigError, Strategy, TlsMode
 from broker.config import peers_parser as peers_parser
 from broker.env import Env
 from broker.features.admin.replication import Hosting
+from broker.features.cluster_accounts import ClusterAccounts
 from broker.log.requests import Refused
 from broker.metadata.ops import NewerVersion
 from broker.replica import Replica, open_replica
@@ -317,6 +318,7 @@ class Growth:
         self, broker: Broker, configs: Sequence[BrokerConfig], node: RaftNode, env: Env, nursery: trio.Nursery
     ) -> None:
         self._broker = broker
+        self.hosted: list[ClusterAccounts] = []
         self._base = configs[0]
         self._configured = {config.broker_name for config in configs}
         self._ports = {config.listen_port for config in configs}

@@ -34,6 +34,7 @@ from broker.features.admin.routes import Administration
 from broker.features.admin.topics import TopicAdmin
 from broker.features.assignment import AssignmentProcessor
 from broker.features.clients import ClientProcessor, Housekeeping
+from broker.features.cluster_accounts import ClusterAccounts
 from broker.features.compaction import Compaction
 from broker.features.consumer_groups import INHERIT_S, Goodbyes, Leases, Members
 from broker.features.consumer_lag import ConsumerLag
@@ -314,7 +315,8 @@ class Wiring:
         )
         timers = TimerProcessor(replica, timer)
         repeats = Repeats(replica, peers)
-        accounts = AccountAdmin(replica, peers)
+        cluster_accounts = ClusterAccounts(replica, self.hosting.hosted if self.hosting else [], registration)
+        accounts = AccountAdmin(replica, peers, cluster_accounts)
         retention = TopicRetention(replica, peers)
 
         def wake(moved: Mapping[int, int]) -> None:
@@ -426,6 +428,7 @@ class Wiring:
         housekeeping = Housekeeping(replica, members, rates, replicator.disk_writes.mark)
         services: list[Service] = [
             partial(look_ahead, store, access),
+            cluster_accounts.run,
             *(lane.run for lane in lanes.all()),
             processors.atomic.run,
             timers.run,
@@ -436,6 +439,7 @@ class Wiring:
             pops.waking.run,
             terms.run,
             registration.run,
+            cluster_accounts.ask_name_servers,
             housekeeping.run,
             statistics.run,
             DiskReserve(replica, peers).run,

@@ -326,6 +326,8 @@ class Processor:
     _routes: dict[tuple[str, bool], bytes] = field(default_factory=dict)
     """Encoded route bodies, valid while the table has the generation `_routes_of`."""
     _routes_of: int = -1
+    _with_accounts: dict[tuple[str, str], str] = field(default_factory=dict)
+    """(Broker name, address) → cluster, of the replicas that registered as having accounts."""
 
     def change_kv(self, kv: KVConfig) -> None:
         self.kv = kv
@@ -395,24 +397,39 @@ class Processor:
             return response_to(command, ResponseCode.SYSTEM_ERROR, remark=result.reason)
         if addrs_before.get(header.broker_id) != header.broker_addr:
             log.info("broker registered", extra={**who, "state_version": registration.version.stateVersion})
+        self._with_accounts.pop((header.broker_name, header.broker_addr), None)
+        if command.ext.get("accounts") == "true":
+            self._with_accounts[header.broker_name, header.broker_addr] = header.cluster_name
         answer = RegisterBrokerResponse(ha_server_addr=result.ha_addr, master_addr=result.master_addr)
         body = b""
         if self.config.return_order_topic_config_to_broker:
             order = self.kv.namespace(ORDER_TOPIC_CONFIG)
             body = KVTable(table=order).to_json() if order else b""
-        return response_to(command, ResponseCode.SUCCESS, ext=answer.to_ext(), body=body)
+        return response_to(command, ResponseCode.SUCCESS, ext=answer.to_ext() | self._accounts_of(command), body=body)
+
+    def _accounts_of(self, command: Command) -> dict[str, str]:
+        """The field that tells a broker that a registered replica of its cluster has accounts."""
+        for (name, addr), cluster in list(self._with_accounts.items()):
+            group = self.table.group(name)
+            if group is None or addr not in group.addrs().values():
+                del self._with_accounts[name, addr]
+            elif cluster == command.ext.get("clusterName"):
+                return {"accounts": "true"}
+        return {}
 
     def unregister(self, request: Request) -> bytes:
         header = UnregisterBrokerHeader.from_ext(request.command.ext)
         if self.table.unregister(header.broker_name, header.broker_addr):
             log.info("broker unregistered", extra={"broker": header.broker_name, "addr": header.broker_addr})
-        return response_to(request.command, ResponseCode.SUCCESS)
+        return response_to(request.command, ResponseCode.SUCCESS, ext=self._accounts_of(request.command))
 
     def query_data_version(self, request: Request) -> bytes:
         header = QueryDataVersionHeader.from_ext(request.command.ext)
         told = read_data_version(request.command.body)
         held = self.table.refresh(header.broker_name, header.broker_addr, conn_id=request.conn_id, now=request.now)
-        ext = QueryDataVersionResponse(changed=held is None or held != told).to_ext()
+        ext = QueryDataVersionResponse(changed=held is None or held != told).to_ext() | self._accounts_of(
+            request.command
+        )
         body = held.to_json() if held is not None else b""
         return response_to(request.command, ResponseCode.SUCCESS, ext=ext, body=body)
 

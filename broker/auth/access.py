@@ -26,7 +26,7 @@ import trio
 from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account, Login
 from broker.auth.decisions import Decider
 from broker.auth.retry_owners import RetryOwners
-from broker.auth.rights import ADMIN, OPEN, TO_CLIENTS, Need, Right
+from broker.auth.rights import ADMIN, LOOK, OPEN, SET_UP_CODES, TO_CLIENTS, Need, Right
 from broker.log.requests import Refused
 from broker.metadata.accounts import AccountPut
 from broker.metadata.ops import decode_payload
@@ -36,7 +36,7 @@ from trimq.errors import ProtocolError, RecordError
 from trimq.logs import ThrottledLog
 from trimq.remoting.listening import host_of
 from trimq.remoting.server import ReplyTo
-from trimq.wire.codes import ResponseCode, code_name
+from trimq.wire.codes import RequestCode, ResponseCode, code_name
 from trimq.wire.command import Command, decode, encode_response
 from trimq.wire.requests import peek_code
 from trimq.wire.signature import ACCESS_KEY, SIGNATURE, is_signed
@@ -88,6 +88,10 @@ class Access:
         """Whether requests are checked at all."""
         self.expected = False
         """There are accounts that the table may not have yet."""
+        self.locked = False
+        """The cluster has accounts and this group has none yet (`broker.features.cluster_accounts`)."""
+        self.neighbour: Callable[[], Access | None] = lambda: None
+        """Another replica in this process that has the cluster's accounts."""
         self.refused = 0
         self._accounts = accounts
         self._cluster = cluster
@@ -107,13 +111,18 @@ class Access:
 
     def changed(self) -> None:
         """An account or a consumer group was created, changed or deleted."""
-        self.on = self._required or self.has_accounts()
+        self.on = self._required or self.locked or self.has_accounts()
         self._remembered.clear()
         self._known.clear()
         self._known_count = 0
 
     def has_accounts(self) -> bool:
         return self.expected or bool(self._accounts)
+
+    @property
+    def trusts_by_address(self) -> bool:
+        """Whether there is no account to check operators' requests against, so that only local ones are served."""
+        return not self.on or (self.locked and self.neighbour() is None)
 
     # --- all requests
 
@@ -185,6 +194,9 @@ class Access:
         """Raise `Refused` unless the request is signed by an account that has the right."""
         if right is OPEN:
             return
+        if self.locked:
+            self._check_locked(command, peer, right)
+            return
         account = self._login(command)
         if self._before_login is not None:
             self._before_login(account.name, host_of(peer))
@@ -195,6 +207,22 @@ class Access:
         address = host_of(peer)
         for need in right:
             self._meet(account, need, command, address)
+
+    def _check_locked(self, command: Command, peer: str, right: Right) -> None:
+        """Admit only the requests that set a group up. Without a neighbour they are guarded as in an open cluster."""
+        if command.code in SET_UP_CODES:
+            if (neighbour := self.neighbour()) is not None:
+                neighbour.check(command, peer, LOOK if right is LOOK else ADMIN)
+                return
+            if not self._required or command.code == RequestCode.GROUP_STATUS:
+                return
+        if not command.ext.get(ACCESS_KEY):
+            self._login(command)
+        raise Refused(
+            ResponseCode.SERVICE_NOT_AVAILABLE,
+            "this replica group has no accounts yet, and serves nobody until it has: if this lasts, start all its"
+            " replicas, and run `trimq account add NAME --admin -b GROUP` on one of their machines",
+        )
 
     def _login(self, command: Command) -> Account:
         ext = command.ext

@@ -185,6 +185,15 @@ A notice of changed members (40) needs no row: it holds only the name of a group
 ACCOUNT_CODES: Final = frozenset({*range(50, 54), *range(3001, 3011), int(Code.LIST_AUDIT)})
 """Requests about accounts: they look, or write a line of the trail with the change itself."""
 
+SET_UP_CODES: Final = ACCOUNT_CODES | {
+    Code.GROUP_STATUS,
+    Code.CHANGE_GROUP_MEMBERS,
+    Code.REMOVE_GROUP,
+    Code.PROMOTE_MASTER,
+    Code.TRUST_LOG,
+}
+"""The requests that a group serves while it waits for accounts. All but the status are `guarded`."""
+
 NAME_SERVER: Final[Mapping[int, Right]] = {
     Code.GET_ROUTEINFO_BY_TOPIC: LOGIN,
     Code.GET_BROKER_CLUSTER_INFO: LOGIN,

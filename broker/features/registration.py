@@ -187,6 +187,10 @@ class Registration:
         self._servers = {address: _Server() for address in config.namesrv}
         self._changed = trio.Event()
         self._progress = trio.Event()
+        self._has_accounts = bool(state.accounts.by_name)
+        self.on_cluster_accounts: list[Callable[[], None]] = []
+        """Called when a name server reports that a replica of this cluster has accounts."""
+        state.on_accounts.append(self._accounts_changed)
         state.on_topics.append(self._topics_changed)
         state.on_settings.append(self._settings_changed)
         client.on_channel_closed(self._lost)
@@ -206,6 +210,19 @@ class Registration:
     def _settings_changed(self) -> None:
         self._tables += 1
         self._topics_changed()
+
+    def _accounts_changed(self) -> None:
+        if self._has_accounts != bool(self._state.accounts.by_name):
+            self._has_accounts = not self._has_accounts
+            self._tables += 1
+            self._tell()
+
+    async def _invoke(self, address: str, command: Command) -> Command:
+        answer = await self._client.invoke(address, command)
+        if answer.ext.get("accounts") == "true":
+            for notify in self.on_cluster_accounts:
+                notify()
+        return answer
 
     def _lost(self, address: str, reason: str) -> None:
         # The name server forgot us with the connection, whether it restarted or only closed it.
@@ -313,7 +330,7 @@ class Registration:
         try:
             if server.table != table or not await self._update(address, server):
                 with trio.fail_after(CALL_S):
-                    answer = await self._client.invoke(address, self._command())
+                    answer = await self._invoke(address, self._command())
                 server.alive = trio.current_time()
                 if answer.code != ResponseCode.SUCCESS:
                     log.info(
@@ -357,7 +374,7 @@ class Registration:
         )
         command = Command(code=RequestCode.QUERY_DATA_VERSION, ext=header.to_ext(), body=version.to_json())
         with trio.fail_after(CALL_S):
-            answer = await self._client.invoke(address, command)
+            answer = await self._invoke(address, command)
         if answer.code != ResponseCode.SUCCESS or QueryDataVersionResponse.from_ext(answer.ext).changed:
             return False
         server.alive = trio.current_time()
@@ -403,6 +420,8 @@ class Registration:
         ext = header.to_ext()
         if broker_id == 0:
             ext["full"] = "true"
+        if self._has_accounts:
+            ext["accounts"] = "true"
         return Command(code=RequestCode.REGISTER_BROKER, ext=ext, body=body)
 
     def _topics(self) -> Iterator[TopicInfo]:
@@ -449,6 +468,6 @@ class Registration:
             broker_id=self.broker_id,
         )
         try:
-            await self._client.invoke(address, Command(code=RequestCode.UNREGISTER_BROKER, ext=header.to_ext()))
+            await self._invoke(address, Command(code=RequestCode.UNREGISTER_BROKER, ext=header.to_ext()))
         except TrimqError as error:
             log.debug("goodbye failed", extra={"namesrv": address, "error": str(error)})

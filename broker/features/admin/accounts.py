@@ -19,6 +19,7 @@ import trio
 
 from broker.auth.accounts import Account, Policy, Secret, merged
 from broker.auth.plain_acl import read_plain_files, updated_policies
+from broker.features.cluster_accounts import ClusterAccounts
 from broker.features.feature import Feature, Peers, ReplicaContext
 from broker.metadata.accounts import AccountDel, AccountPut, Audited
 from broker.metadata.ops import ACCOUNTS_LEVEL, Op
@@ -38,6 +39,8 @@ __all__ = ["AccountAdmin"]
 log = logging.getLogger(__name__)
 
 FIRST_AGAIN_S = 1.0
+COPY_AFTER_S = 5.0
+"""A command that creates the first accounts goes from group to group, and has this long to reach this one."""
 IN_USE_S = 3_600.0
 """An older secret that was seen within this time is not taken away without being asked for."""
 
@@ -61,8 +64,9 @@ _NAMED = (
 class AccountAdmin(Feature):
     """Administers the accounts of one replica group."""
 
-    def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
+    def __init__(self, replica: ReplicaContext, peers: Peers, cluster: ClusterAccounts) -> None:
         super().__init__(replica)
+        self._cluster = cluster
         self._peers = peers
 
     # --- users
@@ -267,7 +271,8 @@ class AccountAdmin(Feature):
         await self._apply(AccountPut(account), request, what)
 
     async def first(self) -> None:
-        """A term's service: make the accounts that the configuration names, unless they exist."""
+        """A term's service: create the cluster's accounts and those of the configuration, unless they exist."""
+        await self._copy()
         config, now = self._config, self._clock.wall_ms()
         named = {
             each.user: (Account(each.user, (Secret(each.secret, now),), admin=True), "as the configuration says")
@@ -282,7 +287,23 @@ class AccountAdmin(Feature):
             except (Refused, Busy) as error:
                 log.info("accounts are not made yet", extra={"reason": str(error)})
                 await trio.sleep(FIRST_AGAIN_S)
-        await trio.sleep_forever()
+        await self._cluster.was_locked.wait()
+        while self._access.locked:
+            await trio.sleep(COPY_AFTER_S)
+            await self._copy()
+
+    async def _copy(self) -> None:
+        """Copy the accounts of another group in this process, if this one is waiting for them."""
+        while await self._cluster.to_copy():
+            try:
+                await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
+                accounts = await self._cluster.to_copy()  # they may have changed meanwhile
+                if self._intake.view.tables.accounts.by_name or not accounts:
+                    return
+                await self._make([(each, "as another replica group has it") for each in accounts])
+            except (Refused, Busy) as error:
+                log.info("accounts are not copied yet", extra={"reason": str(error)})
+                await trio.sleep(FIRST_AGAIN_S)
 
     async def _make(self, new: Sequence[tuple[Account, str]]) -> None:
         """All in one entry: a leader that goes leaves no half of a file behind."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from typing import Protocol
 
+from broker.features.cluster_accounts import ClusterAccounts
 from broker.features.feature import Feature, ReplicaContext
 from broker.replication.base import ChangeKind, ChangeRefused, MembershipChange, TransferFailed
 from broker.replication.master_slave.master import JoinRefused
@@ -44,6 +45,9 @@ log = logging.getLogger(__name__)
 
 class Hosting(Protocol):
     """The process, as far as groups come and go by command. Both raise `Refused`."""
+
+    hosted: list[ClusterAccounts]
+    """One for each replica that runs in the process."""
 
     async def take(self, header: CreateGroupHeader) -> str:
         """Open a replica of a new group; returns its client address."""

@@ -39,7 +39,7 @@ def guarded(handler: Slow, allowed: Sequence[str], access: Access) -> Slow:
 
     async def serve(request: Request) -> bytes | None:
         name = code_name(request.command.code)
-        if not access.on:
+        if access.trusts_by_address:
             require_local(request, name, allowed)
         log.info("administration", extra={"request": name, "peer": request.reply.peer, **_about(request)})
         return await handler(request)

@@ -1,0 +1,104 @@
+"""Locks a replica whose group has no accounts although its cluster does.
+
+Accounts are stored in each group's log, so a new group, a group that was down when the first account was created, and
+a replica with an empty disk all start without any. Such a replica learns that it needs them from another replica in its
+process (a *neighbour*), from a name server, or from its own configuration. It then serves no client until its log has
+an account. The leader copies the accounts of a neighbour (`AccountAdmin.first`); without one, an operator creates them.
+
+A group whose last account was deleted is open on purpose. Its audit trail tells it from a new one.
+"""
+
+from __future__ import annotations
+
+import logging
+
+import trio
+
+from broker.auth.access import Access
+from broker.auth.accounts import Account
+from broker.features.feature import Feature, ReplicaContext
+from broker.features.registration import Registration
+
+__all__ = ["ClusterAccounts"]
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.2
+
+
+class ClusterAccounts(Feature):
+    """One per replica. `hosted` is the list of those that run in this process, shared by all of them."""
+
+    def __init__(self, replica: ReplicaContext, hosted: list[ClusterAccounts], registration: Registration) -> None:
+        super().__init__(replica)
+        self._hosted = hosted
+        self._registration = registration
+        self._began_empty = not self._store.log.last.index
+        self.was_locked = trio.Event()
+        self._access.neighbour = self._neighbour_access
+        self._state.on_accounts.append(self._accounts_changed)
+        registration.on_cluster_accounts.append(self._lock)
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Be a neighbour until cancelled. Start it when `Access` knows whether the log has accounts."""
+        config = self._config
+        self._hosted.append(self)
+        try:
+            if self._neighbours() or (self._began_empty and (config.first_account or config.inner_account)):
+                self._lock()
+            self._accounts_changed()
+            task_status.started()
+            await trio.sleep_forever()
+        finally:
+            self._hosted.remove(self)
+
+    async def ask_name_servers(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Delay the start of an open replica until the name servers have responded, for at most a second."""
+        if not self._access.on:
+            await self._registration.told()
+        task_status.started()
+
+    async def to_copy(self) -> list[Account]:
+        """The accounts of a neighbour, once it is up to date; none if this group needs none or has no neighbour."""
+        while self._access.locked and (neighbours := self._neighbours()):
+            for each in neighbours:
+                if each._is_current():
+                    return list(each._state.accounts.by_name.values())
+            await trio.sleep(POLL_S)
+        return []
+
+    def _is_current(self) -> bool:
+        status = self._replicator.status()
+        return (
+            bool(status.leader.leader_id) and self._state.applied_index >= status.commit and not self._access.expected
+        )
+
+    def _of_cluster(self) -> list[ClusterAccounts]:
+        cluster = self._config.cluster_name
+        return [each for each in self._hosted if each is not self and each._config.cluster_name == cluster]
+
+    def _neighbours(self) -> list[ClusterAccounts]:
+        return [each for each in self._of_cluster() if each._access.has_accounts()]
+
+    def _neighbour_access(self) -> Access | None:
+        return next((each._access for each in self._neighbours()), None)
+
+    def _accounts_changed(self) -> None:
+        if self._access.locked and self._has_history():
+            self._access.locked = False
+            self._access.changed()
+        if self._access.has_accounts():
+            for each in self._of_cluster():
+                each._lock()
+
+    def _has_history(self) -> bool:
+        return self._access.has_accounts() or bool(self._state.accounts.trail)
+
+    def _lock(self) -> None:
+        if self._access.locked or self._has_history():
+            return
+        log.info("no client is served until this group has accounts", extra={"broker": self._config.broker_name})
+        self._access.locked = True
+        self.was_locked.set()
+        for notify in self._state.on_accounts:  # ends memberships and held requests
+            notify()
