@@ -18,11 +18,13 @@ import hmac
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha1
 
+from broker.auth.rights import BEAT, SEND
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.pop.choosing import PopWaits
 from broker.grpc.messages import ACCEPTED, Sending, received
 from broker.grpc.receiving import Assigning, Receiving
 from broker.grpc.renewal import Renewal
+from broker.log.requests import Refused
 from broker.metadata.groups import settings_of
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import Client, Clients, Decisions, Exchange, Kind, Steps, transaction_id
@@ -51,6 +53,7 @@ class Membership(Feature):
         assert client.telemetry is not None
         if not settings.HasField("pub_sub"):
             raise Refusal(Code.BAD_REQUEST, "settings name what the client publishes, or what it subscribes to")
+        self._authorise(client, settings)
         client.data = settings
         group = self._state.groups.get(settings.subscription.group.name)
         wanted = settings_of(group.settings if group is not None else {})
@@ -63,6 +66,21 @@ class Membership(Feature):
             ).SerializeToString()
         )
         client.tell([_heartbeat(client, settings, self._clock.wall_ms())])
+
+    def _authorise(self, client: Client, settings: pb.Settings) -> None:
+        """Raise `Refusal` unless the client's account may do what its settings declare."""
+        if not self._access.on:
+            return
+        requests = [(_heartbeat(client, settings, 0), BEAT)]
+        for topic in settings.publishing.topics:
+            requests.append((Command(code=RequestCode.SEND_MESSAGE, ext={"topic": topic.name}), SEND))
+        try:
+            for request, right in requests:
+                if client.credentials is not None:
+                    client.credentials.sign(request.ext, request.body)
+                self._access.check(request, client.peer, right)
+        except Refused as refusal:
+            raise Refusal(Code.FORBIDDEN, refusal.remark) from None
 
     def heartbeat(self, exchange: Exchange, request: pb.HeartbeatRequest) -> Steps:
         settings = exchange.client.data

@@ -100,3 +100,31 @@ async def test_telemetry_and_heartbeats_need_a_login(autojump_clock):
         assert (await client.ended(stream_id))["grpc-status"] == "16"
         assert stream_id not in client.data
         assert (await status_of(client, "Heartbeat", pb.HeartbeatRequest())).code == Code.FORBIDDEN
+
+
+@pytest.mark.parametrize(
+    ("group", "topic", "allowed"),
+    [
+        ("orders", "orders", True),
+        ("other", "orders", False),
+        ("orders", "pay", False),
+        ("", "orders", True),
+        ("", "pay", False),
+    ],
+)
+async def test_settings_are_accepted_only_with_the_rights_for_them(autojump_clock, group, topic, allowed):
+    settings = pb.Settings()
+    if group:
+        settings.subscription.group.name = group
+        settings.subscription.subscriptions.add(topic=pb.Resource(name=topic))
+    else:
+        settings.publishing.topics.add(name=topic)
+    async with (
+        with_accounts() as (replica, *_, world),
+        consumer_of(world, replica, "me@1", ORDERS.user, ORDERS.secret) as client,
+    ):
+        command = pb.TelemetryCommand(settings=settings).SerializeToString()
+        stream = client.call("Telemetry", command, end=False, **client.about)
+        while not client.data.get(stream) and stream not in client.trailers:
+            await client.read()
+        assert bool(client.data.get(stream)) is allowed
