@@ -17,6 +17,8 @@ __all__ = ["Decider", "Decision"]
 
 READERS: Final = "TRIMQ_PULL"
 """The consumer group of clients that read without one. They need only the right on the topic."""
+REDRIVE_PREFIX: Final = "TRIMQ_REDRIVE_"
+"""With a group's name, the consumer group whose offsets record which of its dead letters were redriven."""
 
 
 class Decision(NamedTuple):
@@ -48,7 +50,7 @@ class Decider:
         for action in actions:
             if kind == TOPIC:
                 decision = self._topic(account, name, action, address, group)
-            elif kind == GROUP and actions == (SUB,):
+            elif kind == GROUP and action == SUB and (actions == (SUB,) or name.startswith(REDRIVE_PREFIX)):
                 decision = self._use_group(account, name, address)
             else:
                 decision = _of(account.deciding(kind, self._cluster if kind == CLUSTER else name, action, address))
@@ -72,7 +74,10 @@ class Decider:
     def _use_group(self, account: Account, group: str, address: str) -> Decision:
         if group == READERS:
             return Decision(True, "every account may read without a consumer group")
-        decision = _of(account.deciding(GROUP, group, SUB, address))
+        policy = account.deciding(GROUP, group, SUB, address)
+        if policy is None and group.startswith(REDRIVE_PREFIX):
+            return _of(account.deciding(GROUP, group.removeprefix(REDRIVE_PREFIX), SUB, address))
+        decision = _of(policy)
         # Its first use creates a group, which then owns the retry topic of its name.
         return self._retries(account, group, SUB, address, "") if decision.allowed else decision
 

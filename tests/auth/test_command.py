@@ -13,7 +13,9 @@ from click.testing import CliRunner
 import trimq
 from trimq.cli import main
 from trimq.errors import Denied
+from trimq.message.ids import parse_offset_message_id
 from trimq.standalone import BrokerThread
+from trimq.wire.command import Command
 
 FILE = """
 [shop]
@@ -171,3 +173,31 @@ def test_an_empty_list_of_groups_grants_none(run: Run, tmp_path: Path) -> None:
     (tmp_path / "accounts.toml").write_text('[ops]\nadmin = true\n[audit]\nread = ["orders"]\nuse = []\n')
     run("apply", str(tmp_path / "accounts.toml"), "--yes")
     run("test", "audit", "use", "audit", status=1)
+
+
+def test_the_owner_of_a_group_lists_its_dead_letters(address: str, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail_for_good() -> None:
+        async with trimq.connect(address) as mq:
+            await mq.send("orders", b"failed", keys=["k42"])
+            [message] = await mq.admin.find("orders", "k42")
+            [replicas] = (await mq.admin.cluster()).groups
+            for group in ("billing", "other"):
+                created = Command(code=200, body=b'{"groupName":"%s"}' % group.encode())
+                position = str(parse_offset_message_id(message.offset_id)[1])
+                back = Command(code=36, ext={"offset": position, "group": group, "delayLevel": "-1"})
+                for command in (created, back):
+                    assert (await mq.admin.invoke(replicas.leader or "", command)).code == 0
+                with trio.fail_after(30):
+                    while await mq.instance.routes.refresh(f"%DLQ%{group}") is None:  # noqa: ASYNC110  (no event tells)
+                        await trio.sleep(0.02)
+
+    trio.run(fail_for_good)
+    run("add", "root", "--admin", "--secret", "s3cret-of-root")
+    monkeypatch.setenv("TRIMQ_USER", "root")
+    monkeypatch.setenv("TRIMQ_SECRET", "s3cret-of-root")
+    run("add", "billing", "--read", "orders", "--secret", "s3cret-of-billing")
+    monkeypatch.setenv("TRIMQ_USER", "billing")
+    monkeypatch.setenv("TRIMQ_SECRET", "s3cret-of-billing")
+    for group, status in (("billing", 0), ("other", 1)):
+        done = CliRunner().invoke(main, ["admin", "dlq", "list", "-g", group, "-n", address])
+        assert (done.exit_code, "k42" in done.output) == (status, not status), done.output

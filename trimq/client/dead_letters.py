@@ -204,7 +204,8 @@ class DeadLetters:
         if known.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
             body = SubscriptionGroupConfig(groupName=name, retryQueueNums=0).to_json()
             made = await instance.call(group, Command(code=RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=body))
-            if made.code != ResponseCode.SUCCESS:
+            # Only admins create groups by request. For others its first use does, or fails with the reason.
+            if made.code not in (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION):
                 raise refusal(made, group)
 
 
