@@ -201,3 +201,8 @@ def test_the_owner_of_a_group_lists_its_dead_letters(address: str, run: Run, mon
     for group, status in (("billing", 0), ("other", 1)):
         done = CliRunner().invoke(main, ["admin", "dlq", "list", "-g", group, "-n", address])
         assert (done.exit_code, "k42" in done.output) == (status, not status), done.output
+
+
+def test_an_account_is_added_to_one_replica_group(run: Run) -> None:
+    assert "nowhere" in run("add", "root", "--admin", "-b", "nowhere", status=1)
+    assert "root" not in run("list")

@@ -86,10 +86,11 @@ def new_secret() -> str:
 @_rights_options
 @click.option("--admin", is_flag=True, help="May do everything.")
 @click.option("--secret", help="One of your own, of 7 characters or more. It stays in the history of your shell.")
+@click.option("-b", "--broker", metavar="GROUP", help="In this replica group only: for one that was added later.")
 @namesrv_option
 def add(
     name: str, send: tuple[str, ...], read: tuple[str, ...], use: tuple[str, ...], look: bool, admin: bool,
-    secret: str | None, namesrv: str,
+    secret: str | None, broker: str | None, namesrv: str,
 ) -> None:  # fmt: skip
     """Make an account, and print its secret once.
 
@@ -97,10 +98,11 @@ def add(
     """
     if read and not use:
         use = (name, f"{name}-*")
-    run_async(partial(_add, namesrv, name, rights_of(send, read, use, look), admin, secret or new_secret()))
+    run_async(partial(_add, namesrv, name, rights_of(send, read, use, look), admin, secret or new_secret(), broker))
 
 
-async def _add(namesrv: str, name: str, rights: Rights, admin: bool, secret: str) -> None:
+async def _add(namesrv: str, name: str, rights: Rights, admin: bool, secret: str, broker: str | None) -> None:
+    from trimq.cli.admin.session import leaders, open_session
     from trimq.wire.body.account import UserInfo
     from trimq.wire.codes import RequestCode
 
@@ -113,7 +115,12 @@ async def _add(namesrv: str, name: str, rights: Rights, admin: bool, secret: str
         if rights:
             await change_rights(session, leader, name, rights)
 
-    await _everywhere(namesrv, work, new_secret=True)
+    if broker is None:
+        await _everywhere(namesrv, work, new_secret=True)
+    else:
+        async with open_session(namesrv) as session:
+            for leader in (await leaders(session, None, broker)).values():
+                await work(session, leader)
     echo(f"user    {name}", f"secret  {secret}    (shown only now)", "")
     echo(f'Python  trimq.connect(..., user="{name}", secret="...")   or TRIMQ_USER, TRIMQ_SECRET')
     echo(f'Java    new AclClientRPCHook(new SessionCredentials("{name}", "..."))')
