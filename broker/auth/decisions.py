@@ -19,6 +19,7 @@ READERS: Final = "TRIMQ_PULL"
 """The consumer group of clients that read without one. They need only the right on the topic."""
 REDRIVE_PREFIX: Final = "TRIMQ_REDRIVE_"
 """With a group's name, the consumer group whose offsets record which of its dead letters were redriven."""
+_QUARANTINE: Final = frozenset(f"{prefix}TRIMQ_QUARANTINE" for prefix in ("", REDRIVE_PREFIX, RETRY_PREFIX, DLQ_PREFIX))
 
 
 class Decision(NamedTuple):
@@ -46,6 +47,8 @@ class Decider:
             return Decision(True, "it is an admin")
         if actions == SEE and account.may(CLUSTER, self._cluster, (GET,), address):
             return Decision(True, "it may see the state of the cluster")
+        if name in _QUARANTINE:
+            return Decision(False, "the quarantine holds messages of all topics, and is for admins")
         decision = _of(None)
         for action in actions:
             if kind == TOPIC:

@@ -139,3 +139,15 @@ async def test_the_state_of_a_group_leaves_out_the_topics_that_an_account_may_no
             shown = (await shop.ask(code, fields)).body
             assert (b"sales" in shown, b"pay" in shown) == (True, False), code
         assert (await shop.ask(Code.GET_CONSUME_STATS, {**fields, "topicList": "sales;pay"})).code == DENIED
+
+
+async def test_no_wildcard_reaches_the_quarantine(autojump_clock: MockClock) -> None:
+    account = Credentials("wide", "s3cret-of-wide")
+    async with (
+        with_accounts() as (replica, _, admin, _, world),
+        open_user(world, replica.address, account=account) as wide,
+    ):
+        await make(admin, account, policy("Topic:*", "Pub", "Sub"), policy("Group:*", "Sub"))
+        for topic in ("%DLQ%TRIMQ_QUARANTINE", "%RETRY%TRIMQ_QUARANTINE"):
+            assert (await wide.pull(topic, 0, 0)).code == DENIED
+            assert (await wide.send(topic, b"x")).code == DENIED
