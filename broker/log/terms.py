@@ -198,7 +198,7 @@ class Terms:
     def _on_applied(self, index: int, end: int) -> None:
         state, leader, now = self.state, self.owner.leader, self.clock.wall_ms()
         led = bool(leader.leader_id) and leader.term == state.applied_term
-        self._tails.applied(index, end, state.applied_term, state.commit_hint, now, led=led)
+        self._tails.applied(index, end, state.applied_term, state.commit_hint, state.log_time, now, led=led)
         view = self._scanned if (term := self.present) is None else term.view
         if view is not None:
             view.forget(index)

@@ -161,20 +161,29 @@ class TermTails:
         self._open: deque[tuple[int, int]] = deque()
         """Index and end of the entries after that position."""
         self._tails: deque[tuple[int, int]] = deque(maxlen=_TAILS_MAX)
-        self._told: deque[tuple[int, int, int]] = deque()
-        """When the leader's word reached this replica, with start and end of the entry: the newest ones."""
+        self._told: deque[tuple[int, int, int, int]] = deque()
+        """When the leader's word reached this replica, with start, end and index of the entry: the newest ones."""
+        self._hints: deque[tuple[int, int]] = deque(maxlen=_CUT_MAX)
+        """Log time and commit hint of the newest entries."""
         self.relaying = range(0)
         """Positions that the leader before this replica answered last."""
 
-    def applied(self, index: int, end: int, term: int, commit_hint: int, now_ms: int, *, led: bool) -> None:
+    def applied(
+        self, index: int, end: int, term: int, commit_hint: int, log_ms: int, now_ms: int, *, led: bool
+    ) -> None:
         """An entry was applied. `led`: its own leader lives, and said that the entry is committed."""
         if term != self._term:
             self.close()
             self._term = term
         if led:
             told = self._told
-            told.append((now_ms, self._answered_end, end))
-            while now_ms - told[0][0] > _ON_ITS_WAY_MS:
+            told.append((now_ms, self._answered_end, end, index))
+            # A replica that catches up learns of old entries late. The log shows that they were answered long ago.
+            hints, long_answered = self._hints, 0
+            hints.append((log_ms, commit_hint))
+            while log_ms - hints[0][0] > _ON_ITS_WAY_MS:
+                long_answered = hints.popleft()[1]
+            while now_ms - told[0][0] > _ON_ITS_WAY_MS or told[0][3] <= long_answered:
                 told.popleft()
             self._open.clear()
             self._answered_end = end
@@ -185,7 +194,7 @@ class TermTails:
 
     def broke_off(self, heard_ms: int) -> None:
         """The leader fell silent: it was last heard at `heard_ms`."""
-        late = [start for told_ms, start, _ in self._told if heard_ms - told_ms < _ON_ITS_WAY_MS]
+        late = [start for told_ms, start, _, _ in self._told if heard_ms - told_ms < _ON_ITS_WAY_MS]
         if late:
             self._tails.append((late[0], self._told[-1][2]))
 

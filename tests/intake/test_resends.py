@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from broker.replication.base import NO_LEADER
@@ -304,3 +306,23 @@ def test_a_resend_right_after_a_late_response_is_a_new_message_however_the_clock
     replica.put(client, uniq=b"ID", born_ms=5_700)
     replica.flush()
     assert len(stored(replica)) == 2
+
+
+def test_a_successor_that_caught_up_late_does_not_doubt_old_responses(replica: Replica) -> None:
+    for uniq in (b"OLD", b"BETWEEN", b"NEW"):
+        replica.put(Client(), uniq=uniq)
+        replica.flush()
+        wait(replica, 2)
+    successor = Replica()
+    successor.clock.now_ms = replica.clock.now_ms
+    successor.owner.leader = replace(successor.owner.leader, term=replica.term)
+    successor.log.entries = list(replica.log.entries)
+    for entry in successor.log.entries:
+        apply_entry(successor.state, successor.queues, entry)
+    successor.term, successor.owner.silence_ms = replica.term, 0
+    successor.lead()
+    client = Client()
+    for uniq in (b"OLD", b"NEW"):
+        successor.put(client, uniq=uniq)
+        successor.flush()
+    assert [answer.ext.get("dup") for answer in client.take()] == [None, "1"]
