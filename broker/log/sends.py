@@ -229,16 +229,19 @@ class Sends:
         keys: Sequence[int | None],
         known: Mapping[int, bytes | None],
         reports: Sequence[Mapping[Query, int]] = (),
+        arrived_ms: int | None = None,
     ) -> None:
         """Some of these ids were seen shortly before: store what is a message of its own, and answer for the rest.
 
-        `known`: records that were read from disk for it. `reports`: the results of its queries to other replicas.
+        `known`: records that were read from disk for it. `reports`: the results of its queries to other replicas, for
+        which it has waited since `arrived_ms`.
         """
         now_ms, source = self._terms.clock.wall_ms(), self._terms.owner.receipts
+        arrived_ms = now_ms if arrived_ms is None else arrived_ms
         resend = None
         if answer is not None and not answer.oneway:  # a client that waits for no answer never repeats
             receipts = {query: receipt for report in reports for query, receipt in report.items()}
-            resend = Resend((head.born_host, head.born_ms), answer.reply, now_ms, source.log, receipts)
+            resend = Resend((head.born_host, head.born_ms), answer.reply, arrived_ms, source.log, receipts)
         places: dict[int, Place] = {}
         retried: list[int] = []
         followed: list[tuple[int, int]] = []
@@ -266,7 +269,7 @@ class Sends:
             self.lookups.add(Job(send, term, (), 0, suspects=unread, records=dict(known)))
             return
         queries = dict.fromkeys(resend.queries) if resend is not None and same_ids else {}
-        resume = partial(self._got_receipts, term, send, keys, known, reports)
+        resume = partial(self._got_receipts, term, send, keys, known, arrived_ms, reports)
         if queries and len(reports) < _QUERY_ROUNDS_MAX and source.fetch(queries, resume):
             return
         self._put_all(term, head, elements, answer, keys, places)
@@ -285,6 +288,7 @@ class Sends:
         send: Held,
         keys: Sequence[int | None],
         known: Mapping[int, bytes | None],
+        arrived_ms: int,
         earlier: Sequence[Mapping[Query, int]],
         report: Mapping[Query, int],
     ) -> None:
@@ -292,7 +296,9 @@ class Sends:
             self._answer_late(send, None)
             return
         elements, reports = _listed(send.elements), (*earlier, report)
-        self._late(send, lambda: self._repeated(term, send.head, elements, send.answer, keys, known, reports))
+        self._late(
+            send, lambda: self._repeated(term, send.head, elements, send.answer, keys, known, reports, arrived_ms)
+        )
 
     def _first_copy(
         self,

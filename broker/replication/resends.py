@@ -80,7 +80,7 @@ class Resend:
     def __init__(
         self, send: SendId, reply: ReplyTo, now_ms: int, local: ReceiptLog, receipts: Mapping[Query, int]
     ) -> None:
-        """`receipts`: the reports of other replicas so far."""
+        """`now_ms`: when it was first compared. `receipts`: the reports of other replicas since then."""
         self.send = send
         self.queries: list[Query] = []
         """Receipts that were needed and not fetched yet. Until then each counts as "received in time"."""
@@ -91,13 +91,15 @@ class Resend:
 
     def follows_acknowledgement(self, suspect: Suspect) -> bool:
         """Was the suspect acknowledged in time on this very connection? Then its record need not be read."""
-        return not suspect.silent_ms and suspect.sender is not None and suspect.sender.answer.reply is self._reply
+        same_connection = suspect.sender is not None and suspect.sender.answer.reply is self._reply
+        return same_connection and not suspect.silent_ms and not self._receipts
 
     def was_overtaken(self, suspect: Suspect, record: Record) -> bool:
         """Is this an abandoned attempt that arrives after its own retry?"""
         (host, born_ms), (later_host, later_ms) = self.send, _latest(suspect, record)
         same_machine = host[:-_PORT_BYTES] == later_host[:-_PORT_BYTES]
-        if born_ms > later_ms or host == later_host or not same_machine:
+        in_order = host == later_host and not self._receipts  # later sends pass one that waits for receipts
+        if born_ms > later_ms or in_order or not same_machine:
             return False
         if later_ms - born_ms >= PATIENCE_MS or self._reply.closed:
             return True
@@ -111,9 +113,12 @@ class Resend:
         sender, latest = suspect.sender, _latest(suspect, record)
         # By the client's own clock, which does not count what a request had to wait on its way here.
         between_ms = self.send[1] - latest[1]
+        told_ms = None if sender is None else sender.answer.told_ms
+        if self._receipts and told_ms is not None and told_ms > self._now_ms and between_ms >= PATIENCE_MS:
+            return True  # the response went out while this send waited for receipts
         if sender is not None and suspect.silent_ms:
             waited_ms = suspect.silent_ms - sender.admitted_ms
-            if sender.answer.told_ms is None and max(between_ms, waited_ms) >= PATIENCE_MS:
+            if told_ms is None and max(between_ms, waited_ms) >= PATIENCE_MS:
                 return True
             if _crossed(between_ms, waited_ms):
                 return True
@@ -122,7 +127,6 @@ class Resend:
             return False
         receipt = self._receipt(Query(node_id, latest))
         if receipt == BROKEN:
-            told_ms = None if sender is None else sender.answer.told_ms
             return abs(between_ms if told_ms is None else self._now_ms - told_ms) <= LOSS_MS
         return receipt == MISSED or _crossed(between_ms, receipt)
 

@@ -240,3 +240,21 @@ def test_a_response_lost_in_a_power_cut_is_recognised_when_the_machine_returns_b
         assert await group.stored() == {"M": 1, "X": 1}
 
     run(scenario)
+
+
+def test_a_retry_that_waits_for_a_receipt_is_not_stored_after_the_next_retry() -> None:
+    async def scenario(group: Group) -> None:
+        first, again = await group.connect(group.follower), await group.connect(group.leader)
+        await first.start(TOPIC, "M")
+        await trio.sleep(0.003)
+        group.sim.net.cut(group.leader.ip, group.follower.ip)
+        await trio.sleep(0.1)
+        await again.start(TOPIC, "M")  # waits for the follower
+        await trio.sleep(0.6)
+        group.sim.net.cut(group.follower.ip, group.leader.ip)
+        last = await again.start(TOPIC, "M")
+        await last.done.wait()
+        group.sim.net.heal()
+        assert (await group.stored())["M"] <= 2, "one copy more at most, for the follower that could not be queried"
+
+    run(scenario)

@@ -32,6 +32,7 @@ from tests.sim.world import SimNode, World
 from trimq import Received
 from trimq.remoting.server import Connection
 from trimq.sim.deterministic import HOST
+from trimq.sim.net import SimNetwork
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import decode
 from trimq.wire.frame import FrameDecoder
@@ -62,13 +63,17 @@ class Seen:
     attempt: Attempt
     node: SimNode
     """The replica that the client is connected to."""
-    life: int
+    forwarder: Forwarder | None = None
+    """Of that replica when it read the request: a restart replaces it."""
     read_at: float = NEVER
     checked_at: float = NEVER
     """When a leader first compared it with a stored message."""
     checked_term: int = 0
-    reachable: frozenset[str] = frozenset()
-    """The replicas, in their present lives, that this leader could query then."""
+    decided: int = 0
+    """The rank of its last comparison among all comparisons."""
+    decided_at: float = NEVER
+    reachable: Sequence[Forwarder | None] = ()
+    """The replicas that this leader could query then."""
     links_lost: frozenset[str] = frozenset()
     """The replicas whose links broke while it waited for them."""
     forward: ForwardReply | None = None
@@ -103,6 +108,9 @@ class Observer:
     """The same for a reset, or a response that came after the end."""
     stored_at: dict[tuple[int, int], float] = field(default_factory=dict)
     """By term and position."""
+    boots: list[tuple[float, str]] = field(default_factory=list)
+    """When a machine came back, and its address."""
+    _checks: int = 0
     _addresses: set[str] = field(default_factory=set)  # membership only
 
     def add(self, seen: Seen) -> None:
@@ -120,6 +128,7 @@ class Observer:
             _before(Connection, "abort", lambda conn, _: self._ended(conn, self.broken_at)),
             _before(ForwardReply, "send", self._leader_responded),
             _before(Forwarder, "link_changed", self._link_changed),
+            _before(SimNetwork, "boot", lambda _, host: self.boots.append((trio.current_time(), host))),
             _before(Sends, "_repeated", self._checked),
             patch.object(Sends, "_place", self._placing(Sends._place)),
         ):
@@ -138,7 +147,11 @@ class Observer:
     def _read(self, conn: Connection, _service: object, frames: Sequence[bytes]) -> None:
         if self._alive(conn.peer):
             for seen, _ in self._requests(conn.peer, frames):
-                seen.read_at = trio.current_time()
+                seen.read_at, seen.forwarder = trio.current_time(), self._forwarder_of(seen.node)
+
+    def _forwarder_of(self, node: SimNode) -> Forwarder | None:
+        replicas = node.broker.replicas if node.broker is not None else ()
+        return next((each.replicator.forwarder for each in replicas if each.config.broker_name == self.group), None)
 
     def _responded(self, conn: Connection, data: bytes) -> None:
         if self._alive(conn.peer):
@@ -165,13 +178,16 @@ class Observer:
 
     def _checked(self, sends: Sends, term: Any, head: Any, _elements: object, answer: Any, *_rest: object) -> None:
         seen = self.by_opaque.get((answer.reply.peer, answer.opaque)) if answer is not None else None
+        if seen is not None:
+            self._checks += 1
+            seen.decided, seen.decided_at = self._checks, trio.current_time()
         if seen is not None and seen.checked_at == NEVER:
             seen.checked_at, seen.checked_term = trio.current_time(), term.term
             receipts: Receipts = sends._terms.owner.receipts
             forwarder = receipts._links
             assert isinstance(forwarder, Forwarder)
             nodes = [each for each in self.world.nodes if each.name == HOST.get() or forwarder.reachable(each.name)]
-            seen.reachable = frozenset(f"{each.name}/{each.lives}" for each in nodes)
+            seen.reachable = [self._forwarder_of(each) for each in nodes]
 
     def _placing(self, original: Any) -> Any:
         def place(sends: Sends, term: Any, *given: Any, **named: Any) -> Any:
@@ -291,10 +307,12 @@ class Resends(Feature):
             return "a clock was set"
         # Each recognised retry takes the first sender's place, under the leader that recognised it.
         senders = [first.seen] + [
-            each for each in attempts if each.checked_term == second.term and first.stored_at <= each.checked_at < at
+            each
+            for each in attempts
+            if each.checked_term == second.term and first.stored_at <= each.decided_at and each.decided < retry.decided
         ]
         sender = max(senders, key=lambda each: each.attempt.sent_at)
-        since = first.stored_at if sender is first.seen else sender.checked_at
+        since = first.stored_at if sender is first.seen else sender.decided_at
         if retry.attempt.sent_at < sender.attempt.sent_at:
             return self._why_not_overtaken(sender, second, at)
         return self._why_not_retried(sender, since, sender is first.seen and first.term != second.term, second, at)
@@ -302,7 +320,7 @@ class Resends(Feature):
     def _why_not_overtaken(self, sender: Seen, second: Copy, at: float) -> str:
         late = second.seen
         if sender.attempt.sent_at - late.attempt.sent_at > PATIENCE_S + 0.001:
-            return "" if sender.attempt.address != late.attempt.address else "overtaken on its own connection"
+            return ""
         if self.observer.closed_at.get(late.attempt.address, NEVER) >= at:
             return "within 500 ms, on a connection that looked alive"
         return "its replica could not be queried" if _unqueried(late, second, at) else ""
@@ -335,19 +353,22 @@ class Resends(Feature):
         return "" if crossed else "the response was written, and the connection looked alive"
 
     def _cut_off_after(self, sender: Seen, second: Copy) -> bool:
-        """Did the leader lose power right after its response, with its next successor there to see it fall silent?"""
-        successors = [term for lineage, term in self.world.oracle.leaders if lineage == self.world.lineage(self.group)]
-        leader = self.world.oracle.leaders[self.world.lineage(self.group), second.term]
-        cut_at = [at for at, node, power in self.world.deaths if power and node == sender.node.name]
-        restarted = any(
-            sender.attempt.sent_at <= at <= second.stored_at for at, node, _ in self.world.deaths if node == leader
+        """Did the leader lose power right after its response, and did its direct successor see it fall silent?"""
+        world, responded_at = self.world, sender.responded_at
+        lineage = world.lineage(self.group)
+        leaders = {term: node for (of, term), node in world.oracle.leaders.items() if of == lineage}
+        lost_power = any(
+            power and node == sender.node.name and 0 <= at - responded_at < CUT_OFF_S / 2
+            for at, node, power in world.deaths
         )
-        return (
-            any(0 <= at - sender.responded_at < CUT_OFF_S / 2 for at in cut_at)
-            and not restarted
-            and self.world.oracle.leaders[self.world.lineage(self.group), max(t for t in successors if t < second.term)]
-            == sender.node.name
+        silent_until = responded_at + CUT_OFF_S + 3 * world.plan.beat_ms / 1000
+        came_back = any(responded_at <= at <= silent_until and ip == sender.node.ip for at, ip in self.observer.boots)
+        successor = next(node for node in world.nodes if node.name == leaders[second.term])
+        watched = successor.name != sender.node.name and not any(
+            sender.attempt.sent_at <= at <= second.stored_at and ip == successor.ip for at, ip in self.observer.boots
         )
+        direct = leaders[max(term for term in leaders if term < second.term)] == sender.node.name
+        return lost_power and not came_back and watched and direct
 
     def _why_once(self, copy: Copy, earlier: Sequence[Seen], later: Sequence[Seen]) -> str:
         """The manual's reason why the later send could be taken for a retry; empty when there is none."""
@@ -386,7 +407,7 @@ class Resends(Feature):
 
 def _unqueried(seen: Seen, second: Copy, at: float) -> bool:
     """Had the replica of this attempt restarted, or no link to the leader, or did it not respond in time?"""
-    unreachable = f"{seen.node.name}/{seen.life}" not in second.seen.reachable
+    unreachable = seen.forwarder not in second.seen.reachable
     timed_out = second.stored_at - at >= QUERY_S * (1 - CLOCK_ERROR)
     return unreachable or timed_out or seen.node.name in second.seen.links_lost
 
@@ -410,7 +431,7 @@ class _Producer:
         self._readers = readers
         self._rng = feature.rng(f"producer/{number}")
         self._timeout_s = self._rng.choice((0.7, 3.0))
-        self._connections: dict[str, tuple[ClientConnection, int]] = {}
+        self._connections: dict[str, ClientConnection] = {}
         self._count = 0
 
     async def run(self) -> None:
@@ -452,7 +473,7 @@ class _Producer:
 
     async def _attempt(self, ids: Sequence[str], node: SimNode, rng: random.Random) -> Seen | None:
         """None: there is no connection."""
-        connection, life = self._connections.get(node.name, (None, 0))
+        connection = self._connections.get(node.name)
         if connection is None or connection.closed:
             connection = None
             with trio.move_on_after(1.0):
@@ -463,9 +484,8 @@ class _Producer:
                     return None
             if connection is None:
                 return None
-            life = node.lives
-            self._connections[node.name] = connection, life
-        seen = Seen(connection.prepare(ids), node, life)
+            self._connections[node.name] = connection
+        seen = Seen(connection.prepare(ids), node)
         self._feature.observer.add(seen)
         await connection.write(seen.attempt, self._feature.topic)
         hangs_up = rng.random() < 0.08
