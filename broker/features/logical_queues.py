@@ -124,6 +124,11 @@ class _Caught:
     def lost(self) -> bool:
         return self.client.lost or (self.client.closed and self.peer != self.client.peer)  # passed on by a dead group
 
+    @property
+    def forwarded_by(self) -> str | None:
+        """The replica that holds the client's connection, if that is another one."""
+        return getattr(self.client, "forwarded_by", None)
+
     def send(self, frame: bytes) -> None:
         self.frame = frame
         self.came.set()
