@@ -228,6 +228,11 @@ def _of_replica(parts: Parts) -> list[Family]:
         gauge("trimq_log_last_index", "Newest entry in this replica's log.", status.last),
         gauge("trimq_commit_index", "Newest committed entry.", status.commit),
         gauge("trimq_dispatched_index", "Newest entry that consumers can see.", status.dispatched),
+        gauge(
+            "trimq_diverged_messages",
+            "Committed messages that the group lost and this replica saved.",
+            sum(count for _, count in status.diverged),
+        ),
         gauge("trimq_held_pulls", "Pulls that wait for a message.", len(parts.holds)),
         gauge(
             "trimq_groups_subscribed_differently",
