@@ -452,9 +452,13 @@ class Timed:
     recall_handle: str
 
 
+_LATEST_MS = 32_503_680_000_000
+"""The year 3000, which every platform can convert."""
+
+
 def from_ms(ms: int) -> datetime:
-    """Milliseconds since 1970 as an aware UTC time."""
-    return datetime.fromtimestamp(ms / 1000, tz=UTC)
+    """Milliseconds since 1970 as an aware UTC time. A producer may claim any birth time, so it is clamped."""
+    return datetime.fromtimestamp(min(max(ms, 0), _LATEST_MS) / 1000, tz=UTC)
 
 
 def to_ms(when: datetime) -> int:
