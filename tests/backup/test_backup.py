@@ -24,7 +24,7 @@ from trimq.backup.waiting import Waiting
 from trimq.cli import main
 from trimq.errors import BadInput, BadRequest
 from trimq.message.properties import get
-from trimq.message.record import unpack_record
+from trimq.message.record import pack_record, unpack_record
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.system import TrioNetwork
 
@@ -37,6 +37,13 @@ def run(*arguments: object, status: int = 0) -> Result:
     result = CliRunner().invoke(main, [str(each) for each in arguments], catch_exceptions=False)
     assert result.exit_code == status, result.output
     return result
+
+
+def record(offset: int, **fields: Any) -> bytes:
+    """A stored message of the topic T."""
+    zero = ("queue_id", "position", "flag", "sys_flag", "born_ms", "store_ms", "reconsume_times", "prepared_offset")
+    defaults = dict.fromkeys(zero, 0) | {"topic": b"T", "body": b"body", "properties": b"UNIQ_KEY\x01U%d" % offset}
+    return pack_record(queue_offset=offset, born_host=bytes(8), store_host=bytes(8), **(defaults | fields))
 
 
 async def everything(namesrv: str, topic: str, groups: list[str]) -> dict[Any, Any]:
@@ -212,13 +219,13 @@ def test_a_damaged_byte_is_noticed_and_half_a_chunk_is_fetched_again(tmp_path: P
     path = tmp_path / "0.trimq"
     with path.open("wb") as file:
         for number in range(3):
-            write_chunk(file, Chunk(number * 10, number * 10 + 10, 10, b"records %d" % number))
-    assert [chunk.records for chunk in read_chunks(path)] == [b"records 0", b"records 1", b"records 2"]
+            write_chunk(file, Chunk(number * 10, number * 10 + 10, 1, record(number * 10)))
+    assert [chunk.records for chunk in read_chunks(path)] == [record(0), record(10), record(20)]
     whole = path.read_bytes()
     path.write_bytes(whole[:-3])
     with pytest.raises(BadInput, match="damaged, or ends in the middle"):
         list(read_chunks(path))
-    assert resume(path, 0) == (20, 20)
+    assert resume(path, 0) == (20, 2)
     assert len(list(read_chunks(path))) == 2
     for at in range(len(whole)):
         path.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])

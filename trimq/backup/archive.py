@@ -21,6 +21,7 @@ from __future__ import annotations
 import os
 import zlib
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from struct import Struct
@@ -30,7 +31,8 @@ from urllib.parse import quote
 import msgspec
 
 from trimq.backup.cluster import Broker, Span
-from trimq.errors import BadInput, BadRequest
+from trimq.errors import BadInput, BadRequest, RecordError
+from trimq.message.record import unpack_record
 
 __all__ = ["Chunk", "Manifest", "delayed_file", "load", "queue_file", "read_chunks", "resume", "store", "write_chunk"]
 
@@ -89,11 +91,24 @@ def load(folder: Path) -> Manifest | None:
         return None
     try:
         found = msgspec.json.decode(raw, type=Manifest)
-    except msgspec.DecodeError as error:
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadInput(f"{folder / 'backup.json'} cannot be read: {error}", advice=DAMAGED) from None
     if found.format > FORMAT:
         raise BadInput(f"{folder} has format {found.format}, this version reads {FORMAT}", advice="take a newer trimq")
+    if not _is_consistent(found):
+        raise BadInput(f"{folder / 'backup.json'} is damaged: its queues and brokers do not match", advice=DAMAGED)
     return found
+
+
+def _is_consistent(manifest: Manifest) -> bool:
+    topics = {(name, topic) for name, broker in manifest.brokers.items() for topic in broker.topics}
+    sizes = {str(span.place): span.count for span in manifest.queues}
+    return (
+        all((span.broker, span.topic) in topics and span.count >= 0 for span in manifest.queues)
+        and len(sizes) == len(manifest.queues)
+        and manifest.expired.keys() <= sizes.keys()
+        and manifest.delayed.keys() <= manifest.brokers.keys()
+    )
 
 
 def store(folder: Path, manifest: Manifest) -> None:
@@ -136,18 +151,21 @@ def write_chunk(file: BinaryIO, chunk: Chunk) -> None:
     file.write(b"".join((head, _CRC.pack(zlib.crc32(packed, zlib.crc32(head))), packed)))
 
 
-def read_chunks(path: Path) -> Iterator[Chunk]:
-    """All chunks of a queue's file; none when there is no file. Raises `BadInput` at the first damaged one."""
+def read_chunks(path: Path, *, ordered: bool = False) -> Iterator[Chunk]:
+    """All chunks of a file; none when there is no file. Raises `BadInput` at the first damaged one.
+
+    `ordered` also validates the offsets of the records, which ascend in a queue's file but not among delayed messages.
+    """
     try:
         file = path.open("rb")
     except FileNotFoundError:
         return
     with file:
-        while (chunk := _read_chunk(file, path)) is not None:
+        while (chunk := _read_chunk(file, path, ordered=ordered)) is not None:
             yield chunk
 
 
-def _read_chunk(file: BinaryIO, path: Path) -> Chunk | None:
+def _read_chunk(file: BinaryIO, path: Path, *, ordered: bool) -> Chunk | None:
     at = file.tell()
     head = file.read(_HEAD.size + _CRC.size)
     if not head:
@@ -157,8 +175,31 @@ def _read_chunk(file: BinaryIO, path: Path) -> Chunk | None:
         if magic == _MAGIC and size <= CHUNK_BYTES_MAX and packed_size <= CHUNK_BYTES_MAX:
             packed = file.read(packed_size)
             if _CRC.unpack_from(head, _HEAD.size)[0] == zlib.crc32(packed, zlib.crc32(head[: _HEAD.size])):
-                return Chunk(first, following, messages, zlib.decompress(packed, bufsize=size or 1))
+                with suppress(zlib.error, RecordError):
+                    chunk = Chunk(first, following, messages, _inflate(packed, size))
+                    if _matches_header(chunk, ordered=ordered):
+                        return chunk
     raise BadInput(f"{path} is damaged, or ends in the middle, at byte {at}", advice=DAMAGED)
+
+
+def _inflate(packed: bytes, size: int) -> bytes:
+    """Decompress exactly `size` bytes, and never allocate more. Raises `zlib.error`."""
+    inflater = zlib.decompressobj()
+    records = inflater.decompress(packed, size + 1)
+    if len(records) != size or not inflater.eof or inflater.unused_data:
+        raise zlib.error(f"not a stream of {size} bytes")
+    return records
+
+
+def _matches_header(chunk: Chunk, *, ordered: bool) -> bool:
+    """Count the records and validate each. Raises `RecordError`."""
+    at, count, lowest = 0, 0, chunk.first
+    while at < len(chunk.records):
+        record = unpack_record(chunk.records, at)
+        if ordered and not lowest <= record.queue_offset < chunk.next:
+            return False
+        at, count, lowest = at + record.size, count + 1, record.queue_offset + 1
+    return count == chunk.messages <= chunk.next - chunk.first
 
 
 def resume(path: Path, first: int) -> tuple[int, int]:
@@ -170,7 +211,7 @@ def resume(path: Path, first: int) -> tuple[int, int]:
         return at, messages
     with file:
         try:
-            while (chunk := _read_chunk(file, path)) is not None:
+            while (chunk := _read_chunk(file, path, ordered=True)) is not None:
                 at, messages, size = chunk.next, messages + chunk.messages, file.tell()
         except BadInput:
             file.truncate(size)

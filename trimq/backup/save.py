@@ -204,13 +204,13 @@ def check(folder: Path, moved: Moved, topics: Sequence[str] = ()) -> Saved:
         raise BadRequest(f"the backup in {folder} was not finished", advice="the same trimq backup goes on with it")
     size = (folder / "backup.json").stat().st_size
     files = [
-        (queue_file(folder, span), span.first, span.count - manifest.expired.get(str(span.place), 0))
+        (queue_file(folder, span), span.first, span.count - manifest.expired.get(str(span.place), 0), True)
         for span in manifest.queues
-        if span.count and belongs_to(span.topic, topics)
-    ] + [(delayed_file(folder, name), 0, count) for name, count in manifest.delayed.items() if count]
-    for path, first, wanted in files:
+        if belongs_to(span.topic, topics)
+    ] + [(delayed_file(folder, name), 0, manifest.delayed.get(name, 0), False) for name in manifest.brokers]
+    for path, first, wanted, ordered in files:
         found, at = 0, first
-        for chunk in read_chunks(path):
+        for chunk in read_chunks(path, ordered=ordered):
             if chunk.first != at:
                 raise BadInput(f"{path}: after offset {at} comes {chunk.first}", advice="take the backup again")
             at = chunk.next
@@ -218,7 +218,7 @@ def check(folder: Path, moved: Moved, topics: Sequence[str] = ()) -> Saved:
             moved(chunk.messages)
         if found != wanted:
             raise BadInput(f"{path} has {found} messages of {wanted}", advice="take the backup again")
-        size += path.stat().st_size
+        size += path.stat().st_size if found else 0
     return Saved(
         begun=manifest.begun,
         brokers=sorted(manifest.brokers.keys() - {LOGICAL_GROUP}),
