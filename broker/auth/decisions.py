@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from broker.auth.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account, Policy
 from broker.auth.retry_owners import Owner, RetryOwners
-from trimq.message.names import DLQ_PREFIX, RETRY_PREFIX, is_reserved, reply_topic
+from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, RETRY_PREFIX, is_reserved, reply_topic
 
 __all__ = ["Decider", "Decision"]
 
@@ -19,7 +19,7 @@ READERS: Final = "TRIMQ_PULL"
 """The consumer group of clients that read without one. They need only the right on the topic."""
 REDRIVE_PREFIX: Final = "TRIMQ_REDRIVE_"
 """With a group's name, the consumer group whose offsets record which of its dead letters were redriven."""
-_QUARANTINE: Final = frozenset(f"{prefix}TRIMQ_QUARANTINE" for prefix in ("", REDRIVE_PREFIX, RETRY_PREFIX, DLQ_PREFIX))
+_QUARANTINE: Final = frozenset(prefix + QUARANTINE_GROUP for prefix in ("", REDRIVE_PREFIX, RETRY_PREFIX, DLQ_PREFIX))
 
 
 class Decision(NamedTuple):

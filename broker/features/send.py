@@ -109,7 +109,7 @@ class SendProcessor(Feature):
                 raise illegal(f"a batch cannot go to the retry topic {topic}")
             self._retry(head, request)
         if type(info) is CompactedTopicPut:
-            raws = [each.properties for each in self._elements(request.body)] if batch else [head.properties]
+            raws = [each.properties for each in self._elements(request)] if batch else [head.properties]
             for raw in raws:
                 _check_keyed(raw, topic)
             self._compaction.spend(len(request.body) + len(head.properties) + len(raws) * RECORD_BYTES)
@@ -132,7 +132,7 @@ class SendProcessor(Feature):
             topic,
             header.queue_id,
             request.body,
-            properties.without(raw, *properties.MARKS),
+            properties.without(raw, *properties.marks_for(header.topic)),
             header.flag,
             header.sys_flag,
             header.born_timestamp,
@@ -191,7 +191,7 @@ class SendProcessor(Feature):
 
     def _put_batch(self, head: PutMessage, request: Typed[SendHeader], reply: ReplyTo) -> None:
         answer = later(request, reply, ours=head.sequence is not None)
-        elements = self._intake.sends.plain_batch(head, request.body) or self._elements(request.body)
+        elements = self._intake.sends.plain_batch(head, request.body) or self._elements(request)
         if isinstance(elements, list) and _EXPIRES in request.body:
             for each in elements:
                 _note_expiry(self._intake, head, each.properties)
@@ -199,16 +199,16 @@ class SendProcessor(Feature):
         self._counters.took(len(elements), len(request.body), request.header.topic)
 
     @staticmethod
-    def _elements(body: bytes) -> Sequence[BatchElement]:
+    def _elements(request: Typed[SendHeader]) -> Sequence[BatchElement]:
         """The messages of a batch that may hold anything. Raises `Refused`."""
+        body, marks = request.body, properties.marks_for(request.header.topic)
         try:
             elements = iter_batch(body)
         except RecordError as error:
             raise illegal(f"the batch cannot be read: {error}") from None
-        if any(mark in body for mark in properties.MARKS):
+        if any(mark in body for mark in marks):
             elements = [
-                BatchElement(each.body, properties.without(each.properties, *properties.MARKS), each.flag)
-                for each in elements
+                BatchElement(each.body, properties.without(each.properties, *marks), each.flag) for each in elements
             ]
         for each in elements if _may_wait(body) else ():
             if asks_to_wait(each.properties):

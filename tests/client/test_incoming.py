@@ -18,9 +18,11 @@ QUEUE = Queue("t", "broker-a", 2)
 HOST = host_bytes("127.0.0.1:10911")
 
 
-def record(offset: int, body: bytes = b"x", *, sys_flag: int = 0, reconsume: int = 0, **properties: str) -> bytes:
+def record(
+    offset: int, body: bytes = b"x", *, sys_flag: int = 0, reconsume: int = 0, topic: bytes = b"t", **properties: str
+) -> bytes:
     return pack_record(
-        topic=b"t",
+        topic=topic,
         queue_id=2,
         queue_offset=offset,
         position=1000 + offset,
@@ -64,7 +66,7 @@ def test_tags_are_compared_exactly() -> None:
 
 
 def test_a_retried_message_shows_its_original_topic() -> None:
-    (got,) = decode(record(0, reconsume=2, RETRY_TOPIC="orders"))
+    (got,) = decode(record(0, reconsume=2, topic=b"%RETRY%g", RETRY_TOPIC="orders"))
     assert (got.topic, got.queue.topic, got.attempt) == ("orders", "t", 3)
 
 

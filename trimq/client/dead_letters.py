@@ -29,7 +29,7 @@ from trimq.client.producer import Producer, open_producer
 from trimq.client.pull_consumer import PullConsumer, open_pull_consumer
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.message.names import MAX_GROUP_BYTES, QUARANTINE_GROUP, check_group, dlq_topic, retry_topic
-from trimq.message.properties import DELAYS, DLQ_REASON, MARKS
+from trimq.message.properties import DELAYS, MARKS
 from trimq.wire.body.topic_config import SubscriptionGroupConfig
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -41,7 +41,7 @@ AT_ONCE_MAX = 256
 """Letters that are under way at the same time."""
 AT_ONCE_BYTES = 4 << 20
 REDRIVE_PREFIX = "TRIMQ_REDRIVE_"
-DROPPED = frozenset({*(name.decode() for name in (*MARKS, *DELAYS)), "TRAN_MSG", DLQ_REASON})
+DROPPED = frozenset({*(name.decode() for name in (*MARKS, *DELAYS)), "TRAN_MSG"})
 """Properties of a dead letter that were of its journey, not of the message."""
 
 
@@ -176,8 +176,6 @@ class DeadLetters:
         if to == "group":
             topic, queue = retry_topic(self.group), Queue(retry_topic(self.group), letter.queue.group, 0)
             properties["RETRY_TOPIC"] = letter.topic
-        else:
-            properties.pop("RETRY_TOPIC", None)
         message = Message(topic=topic, body=sent.body, flag=sent.flag)
         if sent.body == letter.body:
             message = replace(message, id=letter.id)

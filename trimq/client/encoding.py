@@ -22,6 +22,7 @@ from trimq.logs import library_log
 from trimq.message.batch import ELEMENT_OVERHEAD, BatchElement, encode_batch
 from trimq.message.compression import compress, decompress
 from trimq.message.ids import offset_message_id, source_time_ms
+from trimq.message.names import is_derived
 from trimq.message.properties import EXPIRES, MAX_BYTES, PRIORITY, RESERVED, format, parse, priority_of
 from trimq.message.record import Record, unpack_records
 from trimq.message.sysflag import COMPRESSED, TRANSACTION_PREPARED
@@ -318,7 +319,7 @@ def _matching(records: Iterable[Record], queue: Queue, tags: frozenset[str], hom
         keys = properties.get("KEYS")
         offset_id = offset_message_id(record.store_host, position)
         yield Received(
-            topic=properties.get("RETRY_TOPIC") or queue.topic or record.topic.decode(errors="replace"),
+            topic=_topic(record, queue, properties),
             body=_body(record, queue),
             tag=tag,
             keys=tuple(keys.split(" ")) if keys else (),
@@ -338,6 +339,13 @@ def _matching(records: Iterable[Record], queue: Queue, tags: frozenset[str], hom
             all_properties=properties,
             _home=home,
         )
+
+
+def _topic(record: Record, queue: Queue, properties: Mapping[str, str]) -> str:
+    """The topic to which the message was sent. Outside retry and dead-letter topics, any producer may claim one."""
+    if "RETRY_TOPIC" in properties and is_derived(record.topic.decode(errors="replace")):
+        return properties["RETRY_TOPIC"]
+    return queue.topic or record.topic.decode(errors="replace")
 
 
 def _own(properties: dict[str, str]) -> dict[str, str]:

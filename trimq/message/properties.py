@@ -14,6 +14,7 @@ from functools import lru_cache
 from typing import Final
 
 from trimq.errors import BadRequest
+from trimq.message.names import is_derived
 
 __all__ = [
     "CLUSTER",
@@ -32,6 +33,7 @@ __all__ = [
     "MIN_OFFSET",
     "MSG_REGION",
     "MSG_TYPE",
+    "ORIGIN",
     "ORIGIN_MESSAGE_ID",
     "PGROUP",
     "PLACE",
@@ -57,6 +59,7 @@ __all__ = [
     "format",
     "get",
     "keys_of",
+    "marks_for",
     "parse",
     "priority_of",
     "updated",
@@ -118,12 +121,15 @@ PLACE: Final = (b"REAL_TOPIC", b"REAL_QID")
 """Where a message goes that waits in a topic of the broker's. What was delivered has them no more."""
 STAMPS: Final = (b"MSG_REGION", b"TRACE_ON", b"CLUSTER")
 """What the broker that takes a message puts into it."""
+ORIGIN: Final = (b"RETRY_TOPIC", b"DLQ_ORIGIN_TOPIC", b"DLQ_ORIGIN_MESSAGE_ID", DLQ_REASON.encode())
+"""Where a retry or a dead letter came from. Valid only in retry and dead-letter topics."""
 MARKS: Final = (
-    *PLACE, *STAMPS, b"POP_CK", b"POP_CK_OFFSET", b"1ST_POP_TIME",
+    *PLACE, *STAMPS, *ORIGIN, b"POP_CK", b"POP_CK_OFFSET", b"1ST_POP_TIME",
     b"TIMER_OUT_MS", b"TIMER_ENQUEUE_MS", b"TIMER_DEQUEUE_MS", b"TIMER_ROLL_TIMES",
 )  # fmt: skip
 """What a broker says of a message that it keeps or hands out. A client that sends such a message on sends them too;
 they are dropped, since they are not true of the new one."""
+_MARKS_BUT_ORIGIN: Final = tuple(mark for mark in MARKS if mark not in ORIGIN)
 DELAYS: Final = (b"DELAY", b"TIMER_DELAY_SEC", b"TIMER_DELAY_MS", b"TIMER_DELIVER_MS", b"__STARTDELIVERTIME")
 """By which a message asks to be delivered later. What was delivered asks no more."""
 SPECIAL: Final = (b"DELAY", b"TRAN_MSG", b"TIMER_", b"__STARTDELIVERTIME")
@@ -216,6 +222,11 @@ def without(raw: bytes, *names: bytes) -> bytes:
 @lru_cache(maxsize=256)
 def _heads(names: tuple[bytes, ...]) -> tuple[bytes, ...]:
     return tuple(name + b"\x01" for name in names)
+
+
+def marks_for(topic: str) -> tuple[bytes, ...]:
+    """The marks to drop from a client's message. RocketMQ's consumers send their own retries, which keep `ORIGIN`."""
+    return _MARKS_BUT_ORIGIN if is_derived(topic) else MARKS
 
 
 def keys_of(raw: bytes) -> list[bytes]:

@@ -222,6 +222,8 @@ class PopRevive(Feature):
             message.properties = properties.without(record.properties, POP_CK.encode())
             if not record.topic.startswith(names.RETRY_PREFIX.encode()):
                 message.topic = pop_retry_topic(record.topic.decode(), group.name).encode()
+            if not names.is_derived(record.topic.decode()):  # older versions stored what a producer claimed
+                message.properties = properties.without(message.properties, *properties.ORIGIN)
         first = properties.get(record.properties, _FIRST_POP_TIME) or b"%d" % pop_ms
         message.properties = properties.annotated(message.properties, {_FIRST_POP_TIME: first})
         return message
