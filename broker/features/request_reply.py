@@ -12,6 +12,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.read_only import is_read_only, read_only
 from broker.log.requests import PutMessage
 from broker.log.sends import born_host
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
@@ -68,6 +69,8 @@ class ReplyProcessor(Feature):
                 f"topic {header.topic} is reserved for the system: replies go to"
                 f" {names.reply_topic(self._config.cluster_name)}",
             )
+        if is_read_only(self._intake, self._intake.view.topic(header.topic.encode(errors="replace"))):
+            raise read_only(header.topic, self._config)
         size = len(request.command.body)
         if size > self._config.max_message_bytes:
             raise Refused(

@@ -23,6 +23,7 @@ from broker.config import BrokerConfig
 from broker.features.compaction import Compaction
 from broker.features.delay_routing import TIMER_KEYS, Placing
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.read_only import is_read_only, read_only
 from broker.features.transactions import HALF_TOPIC, halve
 from broker.filter.selection import EXPIRING, expiry_ms
 from broker.log.admission import Intake
@@ -40,7 +41,7 @@ from trimq.errors import BadName, ProtocolError, RecordError
 from trimq.message import names, properties
 from trimq.message.batch import BatchElement, iter_batch
 from trimq.message.ids import offset_message_id
-from trimq.message.names import LOGICAL_GROUP
+from trimq.message.names import LOGICAL_GROUP, TRANSIT_TOPIC
 from trimq.message.record import Record
 from trimq.remoting.server import ReplyTo
 from trimq.wire.body.atomic import AtomicMessage, decode_atomic, encode_places
@@ -104,6 +105,9 @@ class SendProcessor(Feature):
         _check_target(topic, header.queue_id, info)
         batch = header.batch or request.code == RequestCode.SEND_BATCH_MESSAGE
         head = self._message(request, reply, name)
+        # A message in transit was accepted before its queue moved.
+        if is_read_only(self._intake, info) and not (logical is not None and header.producer_group == TRANSIT_TOPIC):
+            head.refusal = read_only(topic, self._config)
         if topic.startswith(names.RETRY_PREFIX):
             if batch:
                 raise illegal(f"a batch cannot go to the retry topic {topic}")
@@ -405,6 +409,7 @@ class AtomicProcessor(Feature):
             header.born_timestamp,
             host,
             producer_group=header.producer_group,
+            refusal=read_only(topic, self._config) if is_read_only(self._intake, info) else None,
         )
 
     # --- what is sent again after an unknown outcome

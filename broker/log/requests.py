@@ -134,6 +134,8 @@ class PutMessage:
     """Named in the log line that tells of a producer's first repeated message."""
     unit: bool = False
     """The producer runs in unit mode: a topic that its message creates is marked so."""
+    refusal: Refused | None = None
+    """Raised instead of storing the message. A retry of one that is stored already still gets its first response."""
 
 
 @dataclass(slots=True, eq=False)

@@ -477,6 +477,8 @@ class Sends:
             queue_id = head.queue_id
             if type(info) is LogicalTopicPut and queue_id not in info.mapping.open:
                 raise Refused(ResponseCode.NOT_LEADER_FOR_QUEUE, f"this queue of {info.name} is not open here")
+            if head.refusal is not None and queue_id != ONLY_REPEAT:
+                raise head.refusal
             if not 0 <= queue_id < info.write_queues:
                 queue_id = self._queue(info, queue_id, own=head.own)
             size = len(elements)
@@ -618,7 +620,10 @@ class Sends:
             return 0
         infos = [term.view.topic(topic) for topic in run.topics]
         run.end_at_queues(
-            [info.write_queues if type(info) is TopicPut and not info.prioritised else 0 for info in infos]
+            [
+                info.write_queues if type(info) is TopicPut and info.perm & 2 and not info.prioritised else 0
+                for info in infos
+            ]
         )
         tids = [info.tid if info is not None else -1 for info in infos]
         multi_tags = [info is not None and info.filter_type == MULTI_TAG for info in infos]

@@ -18,6 +18,7 @@ from broker.auth.accounts import TOPIC
 from broker.features.admin.wire_forms import data_version, mapping_detail, mapping_infos, topic_config
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.logical_queues import Homes, LogicalQueues
+from broker.features.read_only import grace_period
 from broker.features.retention import Limits, TopicRetention
 from broker.log.metadata_ops import create_topic
 from broker.metadata.ops import ConfigPut, LogicalTopicPut, Op, TopicDel, key_of
@@ -89,7 +90,10 @@ class TopicAdmin(Feature):
         known = self._intake.view.topic(name)
         if not header.auto:
             self._check_hides_nothing(header, known)
-            await self._intake.apply(self._ops(header, known, request.reply.peer))
+            ops = self._ops(header, known, request.reply.peer)
+            if known is not None and known.perm & 2 and request.ext.get("grace") == "true":
+                ops.append(grace_period(self._intake, known))
+            await self._intake.apply(ops)
         elif known is None:
             tables, rules = self._intake.view.tables, self._intake.terms.config.creation
             await self._intake.apply([create_topic(tables, rules, name, b"TBW102", header.write_queue_nums)])

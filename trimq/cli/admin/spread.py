@@ -226,7 +226,7 @@ class Drain:
             steps.append(f"{name}: becomes read only in {self.group}")
             for group, perm in () if preview else perms.items():
                 header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
-                await self.session.ask(leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header)
+                await self.session.ask(leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header | {"grace": "true"})
         return steps
 
     async def left(self, *, release: bool = False) -> list[str]:

@@ -1,0 +1,45 @@
+"""Read-only topics: they refuse sends, except during the grace period that a drain asks for.
+
+Clients refresh their routes every 30 s. Until then they send to a replica group that is being drained, and some cannot
+retry elsewhere: ordered sends, and those whose route has no other group yet.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from broker.log.requests import Refused
+from broker.metadata.ops import Op, Progress
+from broker.metadata.topics import TopicInfo
+from trimq.message import names
+from trimq.wire.codes import ResponseCode
+
+if TYPE_CHECKING:
+    from broker.config import BrokerConfig
+    from broker.log.admission import Intake
+
+__all__ = ["grace_period", "is_read_only", "read_only"]
+
+GRACE_MS: Final = 35_000
+_WRITABLE_UNTIL: Final = "writable until"
+"""The kind of progress (op 11) that holds the end of a grace period, in log time, by topic id."""
+
+
+def grace_period(intake: Intake, topic: TopicInfo) -> Op:
+    """The op that lets a topic accept sends for `GRACE_MS` more, whatever its permission."""
+    return Progress(_WRITABLE_UNTIL, topic.tid, intake.log_time() + GRACE_MS)
+
+
+def is_read_only(intake: Intake, topic: TopicInfo | None) -> bool:
+    """Whether a topic refuses new messages. Retry and dead-letter topics never do, or consumers could not go on."""
+    if topic is None or topic.perm & 2 or names.is_derived(topic.name):
+        return False
+    return intake.log_time() >= int(intake.view.tables.progress.get(_WRITABLE_UNTIL, topic.tid) or 0)
+
+
+def read_only(topic: str, config: BrokerConfig) -> Refused:
+    """The refusal, with a code at which clients try another replica group."""
+    return Refused(
+        ResponseCode.NO_PERMISSION,
+        f"topic {topic} is read only at {config.broker_name}: `trimq admin updateTopicPerm -p 6` makes it writable",
+    )
