@@ -9,7 +9,7 @@ under their own, `LOGICAL_GROUP`, wherever they are: another cluster spreads the
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 import msgspec
@@ -28,16 +28,18 @@ from trimq.wire.body.stats import TopicStatsTable, read_consume_stats_list
 from trimq.wire.body.topic_config import KEEP_BYTES, KEEP_TIME, TopicConfig, TopicConfigTable
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
-from trimq.wire.headers.admin import CreateTopicHeader
+from trimq.wire.headers.admin import ConsumerConnectionHeader, CreateTopicHeader
 
 __all__ = [
     "AT_ONCE",
     "Broker",
+    "GroupQueue",
     "Span",
     "ask",
     "behind",
     "belongs_to",
     "define",
+    "has_members",
     "is_ours",
     "look",
     "restrict",
@@ -51,6 +53,8 @@ AT_ONCE = 32
 """Requests under way at a time."""
 WRITABLE = 6
 _LIMITS = (KEEP_TIME, KEEP_BYTES)
+GroupQueue = tuple[str, trimq.Queue]
+"""A consumer group and one of the queues that it reads."""
 
 
 class Broker(msgspec.Struct, frozen=True, kw_only=True):
@@ -292,14 +296,33 @@ async def _put_topic(instance: Instance, broker: str, config: TopicConfig, perm:
     await _ask(instance, broker, RequestCode.UPDATE_AND_CREATE_TOPIC, b"", **header.to_ext())
 
 
-async def set_offsets(mq: trimq.Client, offsets: Mapping[tuple[str, trimq.Queue], int]) -> None:
-    """Have consumer groups stand at these offsets."""
-    by_group: dict[str, dict[trimq.Queue, int]] = {}
-    for (group, queue), offset in offsets.items():
-        by_group.setdefault(group, {})[queue] = offset
+async def set_offsets(
+    mq: trimq.Client, offsets: Mapping[GroupQueue, int], may_rewind: Callable[[GroupQueue, int], bool]
+) -> set[GroupQueue]:
+    """Commit these offsets, except where the group is further ahead. Returns the exceptions.
 
-    async def one(group: str) -> None:
-        async with mq.pull(group) as reader:
-            await reader.commit(by_group[group])
+    A higher offset is overwritten only if `may_rewind` is true for it.
+    """
+    api = BrokerApi(mq.instance)
+    ahead: set[GroupQueue] = set()
 
-    await side_by_side(one, list(by_group), most=AT_ONCE)
+    async def one(key: GroupQueue) -> None:
+        group, queue = key
+        await mq.instance.routes.route(queue.topic)
+        current = await api.committed(group, queue)
+        rewinds = current is not None and current > offsets[key]
+        if rewinds and not may_rewind(key, current or 0):
+            ahead.add(key)
+        else:  # without set_back, the broker keeps a higher offset that a consumer commits meanwhile
+            await api.commit(group, queue, offsets[key], set_back=rewinds)
+
+    await side_by_side(one, list(offsets), most=AT_ONCE)
+    return ahead
+
+
+async def has_members(mq: trimq.Client, group: str, broker: str) -> bool:
+    """Whether a consumer group has consumers that are registered with a broker."""
+    ext = ConsumerConnectionHeader(consumer_group=group).to_ext()
+    request = Command(code=RequestCode.GET_CONSUMER_CONNECTION_LIST, ext=ext)
+    responses = [await mq.instance.call(name, request) for name in await behind(mq, broker)]
+    return any(response.code == ResponseCode.SUCCESS for response in responses)

@@ -23,16 +23,13 @@ import anyio.to_thread
 import msgspec
 
 import trimq
-from trimq.backup.cluster import Broker, Span, behind, define, look, restrict, set_offsets, spans
+from trimq.backup.cluster import Broker, GroupQueue, Span, define, has_members, look, restrict, set_offsets, spans
 from trimq.backup.restore import OPTIONS, Copy, ids_from, pair, unique_id
 from trimq.backup.waiting import Waiting
 from trimq.client.producer import Producer, open_producer
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import Record, unpack_records
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command
-from trimq.wire.headers.admin import ConsumerConnectionHeader
 
 __all__ = ["Mirror", "Mirrored", "Track"]
 
@@ -87,6 +84,8 @@ class Tracks(msgspec.Struct, kw_only=True):
     moved: set[str] = set()
     """Groups that have had members at the destination: where they stand is their own business now."""
     expired: int = 0
+    committed: dict[str, dict[str, int]] = {}
+    """Consumer group → queue of the destination → the last offset that the mirror committed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +106,8 @@ class Mirrored:
     """Messages that the source deleted before they were copied, in all runs."""
     trouble: str
     """Why the source is not being read just now."""
+    ahead: list[str]
+    """Consumer groups that have advanced at the destination, and keep their offsets there."""
 
 
 class Mirror:
@@ -119,7 +120,11 @@ class Mirror:
         file: Path,
         topics: Sequence[str],
         brokers: Mapping[str, str],
+        *,
+        rewind: bool = False,
     ) -> None:
+        self._rewind = rewind
+        self._ahead: set[str] = set()
         self._source = source
         self._target = target
         self._file = file
@@ -147,6 +152,7 @@ class Mirror:
             undecided=self._undecided,
             expired=self._tracks.expired,
             trouble=next(iter(self._troubles.values()), ""),
+            ahead=sorted(self._ahead),
         )
 
     async def run(self, tell: Callable[[Mirrored], None], quiet_s: float | None = None) -> Mirrored:
@@ -266,7 +272,7 @@ class Mirror:
         offsets: dict[tuple[str, trimq.Queue], int] = {}
         for name, broker in brokers.items():
             for group, topics in broker.offsets.items():
-                if group in self._tracks.moved or await self._has_members(group, self._pairs[name]):
+                if group in self._tracks.moved or await has_members(self._target, group, self._pairs[name]):
                     self._tracks.moved.add(group)
                     continue
                 for topic, queues in topics.items():
@@ -275,14 +281,17 @@ class Mirror:
                         if track is not None:
                             place = trimq.Queue(topic, self._pairs[name], number)
                             offsets[group, place] = track.place(offset)
-        await set_offsets(self._target, offsets)
-        self._groups |= {group for group, _ in offsets}
+        ahead = await set_offsets(self._target, offsets, self._may_rewind)
+        for (group, place), offset in offsets.items():
+            if (group, place) not in ahead:
+                self._tracks.committed.setdefault(group, {})[str(place)] = offset
+        self._ahead = {group for group, _ in ahead}
+        self._groups = (self._groups | {group for group, _ in offsets}) - self._ahead
 
-    async def _has_members(self, group: str, broker: str) -> bool:
-        ext = ConsumerConnectionHeader(consumer_group=group).to_ext()
-        asked = Command(code=RequestCode.GET_CONSUMER_CONNECTION_LIST, ext=ext)
-        answers = [await self._target.instance.call(name, asked) for name in await behind(self._target, broker)]
-        return any(answer.code == ResponseCode.SUCCESS for answer in answers)
+    def _may_rewind(self, key: GroupQueue, current: int) -> bool:
+        """An offset that this mirror committed follows the source backwards too; one of a consumer does not."""
+        group, queue = key
+        return self._rewind or self._tracks.committed.get(group, {}).get(str(queue)) == current
 
     # Notes
 

@@ -23,7 +23,7 @@ import anyio.to_thread
 
 import trimq
 from trimq.backup.archive import Manifest, delayed_file, load, queue_file, read_chunks
-from trimq.backup.cluster import Broker, Span, belongs_to, define, restrict, set_offsets
+from trimq.backup.cluster import Broker, Span, belongs_to, define, has_members, restrict, set_offsets
 from trimq.backup.save import check
 from trimq.backup.waiting import Waiting, destination
 from trimq.client.options import ProducerOptions
@@ -143,6 +143,8 @@ class Restored:
     """Those that the backup does not have."""
     undecided: int
     """Open transactions, which it does not have either."""
+    ahead: list[str]
+    """Consumer groups that kept offsets higher than those of the backup."""
 
 
 def pair(source: Sequence[str], there: Sequence[str], chosen: Mapping[str, str]) -> dict[str, str]:
@@ -170,13 +172,20 @@ async def restore(
     topics: Sequence[str],
     brokers: Mapping[str, str],
     begin: Callable[[int], Moved],
+    *,
+    rewind: bool = False,
 ) -> Restored:
-    """Bring these topics of a backup, or all, into a cluster. The same call goes on with an interrupted one."""
+    """Bring these topics of a backup, or all, into a cluster. The same call goes on with an interrupted one.
+
+    A consumer group that is ahead of the backup keeps its offsets, unless `rewind` is set.
+    """
     await anyio.to_thread.run_sync(check, folder, lambda _: None, topics)
     manifest = load(folder)
     assert manifest is not None
     wanted = _chosen(manifest, topics)
     pairs = pair(sorted(wanted), [group.name for group in (await mq.admin.cluster()).groups], brokers)
+    if rewind:
+        await _require_stopped(mq, wanted, pairs)
     queues = [span for span in manifest.queues if span.broker in wanted and belongs_to(span.topic, topics)]
     expired = sum(manifest.expired.get(str(span.place), 0) for span in queues)
     for name, broker in wanted.items():
@@ -190,7 +199,7 @@ async def restore(
         work = partial(_restore_queue, reader, producer, folder, moved, wanted, pairs, delayed)
         done = await side_by_side(work, queues, most=QUEUES_AT_ONCE)
         offsets = {place: offset for each in done for place, offset in each.offsets.items()}
-        await set_offsets(mq, offsets)
+        ahead = await set_offsets(mq, offsets, lambda *_: rewind)
         there = Counter(waits) | Counter(key for each in done for key in each.delivered)
         for queue, records in _delayed(folder, wanted, pairs):
             new = []
@@ -207,11 +216,22 @@ async def restore(
         groups=len({group for broker in wanted.values() for group in broker.groups}),
         messages=sum(each.messages for each in done),
         before=sum(each.before for each in done),
-        offsets=len(offsets),
+        offsets=len(offsets) - len(ahead),
         delayed=delayed.total(),
         waiting=manifest.waiting,
         undecided=manifest.undecided,
+        ahead=sorted({group for group, _ in ahead}),
     )
+
+
+async def _require_stopped(mq: trimq.Client, brokers: Mapping[str, Broker], pairs: Mapping[str, str]) -> None:
+    """Running consumers would undo a rewind with their next commit."""
+    for name, broker in brokers.items():
+        for group in broker.offsets:
+            if await has_members(mq, group, pairs[name]):
+                raise BadRequest(
+                    f"consumer group {group} has running consumers", advice="stop them, or restore without --rewind"
+                )
 
 
 def _delayed(

@@ -24,6 +24,9 @@ _folder: Callable[[Any], Any] = click.argument("folder", type=click.Path(path_ty
 _topics: Callable[[Any], Any] = click.option(
     "-t", "--topic", "topics", multiple=True, help="Only this one. Repeatable."
 )
+_rewind: Callable[[Any], Any] = click.option(
+    "--rewind", is_flag=True, help="Also move consumer groups back that are further ahead at the destination."
+)
 
 
 @click.command("backup")
@@ -83,16 +86,21 @@ def backup(folder: Path, namesrv: str, topics: tuple[str, ...], only_check: bool
 @click.option(
     "--broker", "brokers", multiple=True, metavar="OLD=NEW", help="NEW takes over from OLD.  [default: the same names]"
 )
+@_rewind
 @json_option
-def restore(folder: Path, namesrv: str, topics: tuple[str, ...], brokers: tuple[str, ...], as_json: bool) -> None:
+def restore(
+    folder: Path, namesrv: str, topics: tuple[str, ...], brokers: tuple[str, ...], rewind: bool, as_json: bool
+) -> None:
     """Bring the backup in FOLDER into a cluster that does not have its topics.
 
     After an interruption the same command goes on. Nobody else may send to these topics meanwhile.
     """
-    run_async(partial(_restore, folder, namesrv, topics, read_properties(brokers, "--broker"), as_json))
+    run_async(partial(_restore, folder, namesrv, topics, read_properties(brokers, "--broker"), rewind, as_json))
 
 
-async def _restore(folder: Path, namesrv: str, topics: tuple[str, ...], brokers: dict[str, str], as_json: bool) -> None:
+async def _restore(
+    folder: Path, namesrv: str, topics: tuple[str, ...], brokers: dict[str, str], rewind: bool, as_json: bool
+) -> None:
     import trio
 
     import trimq
@@ -102,9 +110,15 @@ async def _restore(folder: Path, namesrv: str, topics: tuple[str, ...], brokers:
     with ExitStack() as bars:
         async with trimq.connect(namesrv) as mq:
             done = await work.restore(
-                mq, folder, topics, brokers, lambda total: bars.enter_context(progress("restoring", total))
+                mq,
+                folder,
+                topics,
+                brokers,
+                lambda total: bars.enter_context(progress("restoring", total)),
+                rewind=rewind,
             )
     seconds = trio.current_time() - begun
+    _report_ahead(done.ahead)
     _left_out("not restored", done.waiting, done.undecided, topics)
     if as_json:
         print_json({**asdict(done), "seconds": round(seconds, 2)})
@@ -112,7 +126,7 @@ async def _restore(folder: Path, namesrv: str, topics: tuple[str, ...], brokers:
     before = f" ({done.before:,} were there)" if done.before else ""
     click.echo(
         f"{done.messages:,} messages{before} of {done.topics} topics, {done.delayed:,} delayed ones,"
-        f" and {done.groups} consumer groups where they stood: {seconds:.1f} s"
+        f" and {max(0, done.groups - len(done.ahead))} consumer groups where they stood: {seconds:.1f} s"
     )
 
 
@@ -124,6 +138,7 @@ async def _restore(folder: Path, namesrv: str, topics: tuple[str, ...], brokers:
 @click.option(
     "--broker", "brokers", multiple=True, metavar="OLD=NEW", help="NEW takes over from OLD.  [default: the same names]"
 )
+@_rewind
 @click.option(
     "--until-quiet",
     "quiet_s",
@@ -138,6 +153,7 @@ def mirror(
     namesrv: str,
     topics: tuple[str, ...],
     brokers: tuple[str, ...],
+    rewind: bool,
     quiet_s: float | None,
     as_json: bool,
 ) -> None:
@@ -146,7 +162,9 @@ def mirror(
     Consumer groups are put where they stand at the source until they have members here. To switch: stop the producers
     and consumers of the source, wait for the end, start them here. After an interruption the same command goes on.
     """
-    run_async(partial(_mirror, file, source, namesrv, topics, read_properties(brokers, "--broker"), quiet_s, as_json))
+    run_async(
+        partial(_mirror, file, source, namesrv, topics, read_properties(brokers, "--broker"), rewind, quiet_s, as_json)
+    )
 
 
 async def _mirror(
@@ -155,6 +173,7 @@ async def _mirror(
     namesrv: str,
     topics: tuple[str, ...],
     brokers: dict[str, str],
+    rewind: bool,
     quiet_s: float | None,
     as_json: bool,
 ) -> None:
@@ -168,13 +187,14 @@ async def _mirror(
 
     async with trimq.connect(source) as old, trimq.connect(namesrv) as new:
         await _name_schedules("not copied", old, topics)
-        done = await Mirror(old, new, file, topics, brokers).run(tell, quiet_s)
+        done = await Mirror(old, new, file, topics, brokers, rewind=rewind).run(tell, quiet_s)
     if as_json:
         print_json(asdict(done))
     else:
         click.echo(
             f"{done.copied:,} messages copied, and {done.groups} consumer groups stand where they stood: switch now"
         )
+    _report_ahead(done.ahead)
     _left_out("not copied", done.waiting, done.undecided, topics)
     if done.waiting or done.undecided:
         click.echo("keep the source running: the same command copies them once they are in their topics", err=True)
@@ -186,6 +206,11 @@ async def _name_schedules(what: str, mq: Client, topics: tuple[str, ...]) -> Non
     with suppress(TrimqError):  # Apache's brokers have none; other trouble shows when the messages are read
         if count := sum(not topics or each.topic in topics for each in await mq.admin.schedules()):
             click.echo(f"{what}: {count:,} schedules of repeating messages (trimq admin schedule list)", err=True)
+
+
+def _report_ahead(groups: list[str]) -> None:
+    if groups:
+        click.echo(f"kept the higher offsets of {', '.join(groups)}: --rewind moves them back", err=True)
 
 
 def _left_out(what: str, waiting: int, undecided: int, topics: tuple[str, ...]) -> None:
