@@ -222,7 +222,7 @@ class Forwarder:
         The answer, whatever it is, goes to `reply`, and none for a oneway request. `send`: the id of its receipt.
         """
         now = trio.current_time()
-        tracked = None if send is None else ForwardedSend(send, reply, now)
+        tracked = None if send is None else ForwardedSend(send, reply, now, frame)
         return self._take(_Parked(frame, reply, oneway, now + self._park_s, False, tracked))
 
     def tell(self, frame: bytes) -> None:

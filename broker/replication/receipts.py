@@ -5,7 +5,7 @@ To tell a retry from a deliberate resend, the leader must know whether the clien
 that were missed or late, and the leader queries it when a message id arrives a second time. Ordinary sends cause no
 extra traffic between replicas.
 
-    [QUERY, number, [[born host, born time], ...]]
+    [QUERY, number, [[born host, born time, id hash], ...]]
     [REPORT, number, [receipt, ...]]
 
 A receipt is `MISSED`, `BROKEN`, or the milliseconds for which the client waited (0: less than `PATIENCE_MS`, or this
@@ -14,10 +14,12 @@ replica knows nothing of the send).
 
 from __future__ import annotations
 
+import re
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeVar
+from zlib import crc32
 
 import trio
 
@@ -44,6 +46,7 @@ __all__ = [
     "ReceiptLog",
     "Receipts",
     "SendId",
+    "id_hashes",
     "send_id",
 ]
 
@@ -71,10 +74,17 @@ _BORN_FIELD: Final[Mapping[int, str]] = {
     RequestCode.SEND_BATCH_MESSAGE: "g",
 }
 
+_UNIQUE_ID: Final = re.compile(rb"UNIQ_KEY(?:\x01|\\u0001)([\w-]{1,128})")
+
 K = TypeVar("K")
 
 SendId = tuple[bytes, int]
-"""Born host and born time: they identify a request both on its connection and in the records that it stored."""
+"""Born host and born time: known on the connection and in the stored records. Requests of one millisecond share them."""
+
+
+def id_hashes(data: bytes) -> list[int]:
+    """Hashes of the unique ids in a property string, or in a request's frame (header and batch elements)."""
+    return [crc32(each) for each in _UNIQUE_ID.findall(data)]
 
 
 def send_id(request: Command, born_host: bytes) -> SendId | None:
@@ -94,6 +104,7 @@ class Query(NamedTuple):
     node_id: str
     """The replica that forwarded it, or `ANY_PEER`."""
     send: SendId
+    id_hash: int
 
 
 @dataclass(slots=True, eq=False)
@@ -103,6 +114,15 @@ class ForwardedSend:
     id: SendId
     client: ReplyTo
     received_at: float
+    frame: bytes
+    _hashes: frozenset[int] | None = None
+
+    @property
+    def hashes(self) -> frozenset[int]:
+        """Of its messages' ids. Computed on demand, which ordinary sends never make."""
+        if self._hashes is None:
+            self._hashes = frozenset(id_hashes(self.frame))
+        return self._hashes
 
 
 class _Expiring(Generic[K]):
@@ -131,19 +151,20 @@ class ReceiptLog:
     """The outcome of the sends that this replica forwarded for its own clients."""
 
     def __init__(self) -> None:
-        self._pending: dict[SendId, ForwardedSend] = {}
+        self._pending: dict[SendId, dict[ForwardedSend, None]] = {}
         self._hosts: dict[ReplyTo, bytes] = {}
-        self._missed_or_late = _Expiring[SendId](_MISSED_KEPT_S)
+        self._missed_or_late = _Expiring[tuple[SendId, int]](_MISSED_KEPT_S)
         self._broken = _Expiring[bytes](LOSS_MS / 1000)
 
     def forwarded(self, send: ForwardedSend) -> None:
-        self._pending[send.id] = send
+        self._pending.setdefault(send.id, {})[send] = None
         if not send.client.closed:  # a request that was parked again may outlive its connection
             self._hosts[send.client] = send.id[0]
 
     def withdrawn(self, send: ForwardedSend) -> None:
         """The send is not on its way to the leader any more."""
-        if self._pending.get(send.id) is send:
+        del self._pending[send.id][send]
+        if not self._pending[send.id]:
             del self._pending[send.id]
 
     def responded(self, send: ForwardedSend, response: bytes | None) -> None:
@@ -151,10 +172,10 @@ class ReceiptLog:
         waited_ms = _waited_ms(send)
         if send.client.closed:  # it left with requests outstanding, so it may not have read the responses before this
             self._broken.put(send.id[0], BROKEN)
-        if response is None or send.client.closed or peek_code(response[4:]) == ResponseCode.SYSTEM_ERROR:
-            self._missed_or_late.put(send.id, MISSED)
-        elif waited_ms >= PATIENCE_MS:
-            self._missed_or_late.put(send.id, waited_ms)
+        missed = response is None or send.client.closed or peek_code(response[4:]) == ResponseCode.SYSTEM_ERROR
+        if missed or waited_ms >= PATIENCE_MS:
+            for each in send.hashes:
+                self._missed_or_late.put((send.id, each), MISSED if missed else waited_ms)
 
     def closed(self, client: ReplyTo) -> None:
         host = self._hosts.pop(client, None)
@@ -165,11 +186,11 @@ class ReceiptLog:
         self._missed_or_late.expire(now)
         self._broken.expire(now)
 
-    def receipt(self, send: SendId) -> int:
-        pending = self._pending.get(send)
-        if pending is not None and (pending.client.closed or _waited_ms(pending) >= PATIENCE_MS):
-            return MISSED
-        recorded = self._missed_or_late.get(send)
+    def receipt(self, send: SendId, id_hash: int) -> int:
+        for pending in self._pending.get(send, ()):
+            if (pending.client.closed or _waited_ms(pending) >= PATIENCE_MS) and id_hash in pending.hashes:
+                return MISSED
+        recorded = self._missed_or_late.get((send, id_hash))
         return recorded if recorded == MISSED else self._broken.get(send[0]) or recorded
 
 
@@ -228,7 +249,7 @@ class Receipts:
         waiting: dict[str, list[Query]] = {}
         for node_id in links.receipt_peers():
             own = [query for query in queries if query.node_id in (node_id, ANY_PEER)]
-            if own and links.send(node_id, [QUERY, self._number, [list(query.send) for query in own]]):
+            if own and links.send(node_id, [QUERY, self._number, [[*query.send, query.id_hash] for query in own]]):
                 waiting[node_id] = own
         if waiting:
             deadline = trio.current_time() + QUERY_TIMEOUT_S
@@ -250,10 +271,11 @@ class Receipts:
 
     def on_query(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
         number, sends = _unpack(fields)
-        if not all(isinstance(each, list) and [*map(type, each)] == [bytes, int] for each in sends):
+        if not all(isinstance(each, list) and [*map(type, each)] == [bytes, int, int] for each in sends):
             raise CodecError("a query for receipts is malformed")
         assert self._links is not None, "the query came over a link"
-        self._links.send(node_id, [REPORT, number, [self.log.receipt((host, born_ms)) for host, born_ms in sends]])
+        receipts = [self.log.receipt((host, born_ms), id_hash) for host, born_ms, id_hash in sends]
+        self._links.send(node_id, [REPORT, number, receipts])
 
     def on_report(self, node_id: str, fields: Sequence[Any], body: memoryview) -> None:
         number, receipts = _unpack(fields)

@@ -30,7 +30,17 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from broker.log.requests import Answer, RunAnswer
-from broker.replication.receipts import ANY_PEER, BROKEN, LOSS_MS, MISSED, PATIENCE_MS, Query, ReceiptLog, SendId
+from broker.replication.receipts import (
+    ANY_PEER,
+    BROKEN,
+    LOSS_MS,
+    MISSED,
+    PATIENCE_MS,
+    Query,
+    ReceiptLog,
+    SendId,
+    id_hashes,
+)
 from trimq.env import Clock
 from trimq.message.record import Record
 from trimq.remoting.server import ReplyTo
@@ -104,7 +114,7 @@ class Resend:
         if later_ms - born_ms >= PATIENCE_MS or self._reply.closed:
             return True
         node_id = _forwarded_by(self._reply)
-        return node_id is not None and self._receipt(Query(node_id, self.send)) == MISSED
+        return node_id is not None and self._receipt(node_id, self.send, record) == MISSED
 
     def is_retry_of(self, suspect: Suspect, record: Record) -> bool:
         """Was this send made while its client had no acknowledgement for the suspect?"""
@@ -125,13 +135,14 @@ class Resend:
         node_id = ANY_PEER if sender is None else _forwarded_by(sender.answer.reply)
         if node_id is None or (sender is not None and self.send[0] == latest[0] and between_ms < PATIENCE_MS):
             return False
-        receipt = self._receipt(Query(node_id, latest))
+        receipt = self._receipt(node_id, latest, record)
         if receipt == BROKEN:
             return abs(between_ms if told_ms is None else self._now_ms - told_ms) <= LOSS_MS
         return receipt == MISSED or _crossed(between_ms, receipt)
 
-    def _receipt(self, query: Query) -> int:
-        if query.node_id == ANY_PEER and (own := self._local.receipt(query.send)):
+    def _receipt(self, node_id: str, send: SendId, record: Record) -> int:
+        query = Query(node_id, send, next(iter(id_hashes(record.properties)), 0))
+        if node_id == ANY_PEER and (own := self._local.receipt(send, query.id_hash)):
             return own
         if query not in self._receipts:
             self.queries.append(query)

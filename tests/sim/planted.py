@@ -344,7 +344,7 @@ def _replicates_before_it_responds() -> Iterator[None]:
 
 def _forwarded_counts_as_delivered() -> AbstractContextManager[None]:
     """A response that reached the follower counts as received, although the client had disconnected."""
-    return replaced(ReceiptLog, "receipt", lambda _: lambda self, send: 0)
+    return replaced(ReceiptLog, "receipt", lambda _: lambda self, send, id_hash: 0)
 
 
 def _resends_are_retries() -> AbstractContextManager[None]:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from broker.replication.receipts import QUERY_TIMEOUT_S, Receipts
+from broker.replication.receipts import LOSS_MS, QUERY_TIMEOUT_S, Receipts
 from raft.peers import hello_fields
 from tests.sim.unnumbered import ClientConnection
 from trimq.sim import SimSettings, Simulation, run_simulation
@@ -256,5 +256,23 @@ def test_a_retry_that_waits_for_a_receipt_is_not_stored_after_the_next_retry() -
         await last.done.wait()
         group.sim.net.heal()
         assert (await group.stored())["M"] <= 2, "one copy more at most, for the follower that could not be queried"
+
+    run(scenario)
+
+
+def test_a_missed_response_does_not_count_for_another_message_of_the_same_millisecond() -> None:
+    async def scenario(group: Group) -> None:
+        connection = await group.connect(group.follower)
+        acknowledged, missed = connection.prepare(["ACKNOWLEDGED"]), connection.prepare(["MISSED"])
+        await connection.write(acknowledged, TOPIC)
+        await acknowledged.done.wait()
+        await trio.sleep(LOSS_MS / 1000 + 1)
+        await connection.write(missed, TOPIC)
+        await connection.close()
+        await trio.sleep(0.1)
+        again = await group.connect(group.leader)
+        for message in ("ACKNOWLEDGED", "MISSED"):
+            assert (await again.send(TOPIC, message)).positions
+        assert await group.stored() == {"ACKNOWLEDGED": 2, "MISSED": 1}
 
     run(scenario)

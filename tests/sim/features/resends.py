@@ -139,10 +139,15 @@ class Observer:
             command = decode(frame)
             yield self.by_opaque[address, command.opaque], command.code
 
-    def _alive(self, address: str) -> bool:
-        """Is it one of our connections, and does the process that acts on it still run?"""
+    def _alive(self, address: str, *, dying: bool = False) -> bool:
+        """Is it one of our connections, and does the process that acts on it still run, or take its last turn?"""
         node = next((each for each in self.world.nodes if each.name == HOST.get()), None)
-        return address in self._addresses and node is not None and node.up and not self.world.net.is_muted(node.ip)
+        return (
+            address in self._addresses
+            and node is not None
+            and (node.up or dying)
+            and not self.world.net.is_muted(node.ip)
+        )
 
     def _read(self, conn: Connection, _service: object, frames: Sequence[bytes]) -> None:
         if self._alive(conn.peer):
@@ -154,7 +159,7 @@ class Observer:
         return next((each.replicator.forwarder for each in replicas if each.config.broker_name == self.group), None)
 
     def _responded(self, conn: Connection, data: bytes) -> None:
-        if self._alive(conn.peer):
+        if self._alive(conn.peer, dying=True):
             if conn.closed:
                 self._ended(conn, self.broken_at)
             for seen, code in self._requests(conn.peer, FrameDecoder().feed(data)):
@@ -368,7 +373,8 @@ class Resends(Feature):
             sender.attempt.sent_at <= at <= second.stored_at and ip == successor.ip for at, ip in self.observer.boots
         )
         direct = leaders[max(term for term in leaders if term < second.term)] == sender.node.name
-        return lost_power and not came_back and watched and direct
+        true_clock = world.plan.rates[successor.number] == 1 and not world.plan.drift[successor.number]
+        return lost_power and not came_back and watched and direct and true_clock
 
     def _why_once(self, copy: Copy, earlier: Sequence[Seen], later: Sequence[Seen]) -> str:
         """The manual's reason why the later send could be taken for a retry; empty when there is none."""
