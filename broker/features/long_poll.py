@@ -13,6 +13,7 @@ of entries. Two tasks per replica, whatever the number of pulls.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
@@ -21,8 +22,12 @@ import trio
 
 from broker.filter.selection import Selection
 from trimq.remoting.server import ReplyTo
+from trimq.wire.codes import ResponseCode
+from trimq.wire.command import encode_response
 
 __all__ = ["SLOT_S", "Held", "HeldPull", "HoldTable", "Holding", "LongPolling", "Rerun"]
+
+log = logging.getLogger(__name__)
 
 
 SLOT_S = 0.1
@@ -268,6 +273,11 @@ class LongPolling:
 
     async def _look(self, pulls: list[HeldPull], may_hold: bool) -> None:
         for at, pull in enumerate(pulls, start=1):
-            self._rerun(pull, may_hold)
+            try:
+                self._rerun(pull, may_hold)
+            except Exception as error:  # one request must not stop the replica
+                log.exception("request failed", extra={"topic": pull.topic, "peer": pull.reply.peer})
+                remark = f"{type(error).__name__}: {error}"
+                pull.reply.send(encode_response(pull.opaque, pull.serialize, ResponseCode.SYSTEM_ERROR, {}, remark))
             if at % SLICE == 0:
                 await trio.lowlevel.checkpoint()

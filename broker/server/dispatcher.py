@@ -320,6 +320,11 @@ class Dispatcher:
         except Busy as error:
             answer = self._refused_frame(typed.opaque, typed.serialize, _busy(error, decode(frame)))
             self.busy += 1
+        except Exception as error:
+            # A forwarded request is served by the task of a peer link, whose failure would stop the replica.
+            log.exception("request failed", extra={"code": typed.code, "peer": reply.peer})
+            failure = Refused(ResponseCode.SYSTEM_ERROR, f"{type(error).__name__}: {error}")
+            answer = self._refused_frame(typed.opaque, typed.serialize, failure)
         if answer is not None and not typed.is_oneway:
             reply.send(answer)
 

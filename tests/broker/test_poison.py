@@ -9,15 +9,17 @@ from broker.features import delay, delay_routing, timer
 from broker.features.compaction import Compaction
 from broker.features.logical_queues import Courier
 from broker.features.pop.revive import PopRevive
+from broker.features.send import SendProcessor
 from broker.features.transactions import GIVEN_UP_TOPIC, TransactionChecks
 from broker.log.requests import illegal
+from broker.store.message_store import MessageStore
 from tests.broker.cluster import open_cluster
 from tests.broker.pop_user import PopUser
 from tests.broker.support import drained, messages, open_local, open_user
 from tests.broker.test_logical_queues import B, Site, run
 from trimq import Message
 from trimq.message.names import QUARANTINE_GROUP, dlq_topic
-from trimq.wire.codes import RequestCode
+from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.send import SendBackHeader
 
 QUARANTINE = dlq_topic(QUARANTINE_GROUP)
@@ -175,3 +177,38 @@ async def test_a_background_task_that_fails_is_restarted_and_the_replica_serves(
         await trio.sleep(5)
         assert [each.body for each in await popper.pop()] == [b"x"]
         assert replica.parts.counters.task_failures == 3
+
+
+@pytest.mark.trio
+@pytest.mark.parametrize("kind", ["pull", "pop"])
+async def test_a_held_request_that_fails_gets_an_error_and_the_replica_serves(kind, monkeypatch, autojump_clock):
+    def fails(*_):
+        raise KeyError("planted")
+
+    async def held():
+        request = user.pull("T", 0, 1, hold_ms=5000) if kind == "pull" else popper.ask(hold_ms=5000)
+        assert (await request).code == ResponseCode.SYSTEM_ERROR
+
+    async with open_local() as (_, user, _):
+        popper = PopUser(user, "g", "T")
+        await user.send("T", b"first")
+        await popper.pop()
+        with monkeypatch.context() as patch:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(held)
+                await trio.sleep(1)
+                patch.setattr(MessageStore, "get", fails)
+                await user.send("T", b"second")
+        assert await bodies(user, "T") == [b"first", b"second"]
+
+
+@pytest.mark.trio
+async def test_a_forwarded_request_that_fails_leaves_the_leader_running(monkeypatch, autojump_clock):
+    monkeypatch.setattr(SendProcessor, "_admit", failing_for(SendProcessor._admit, b"poison"))
+    async with open_cluster() as cluster:
+        leader = await cluster.ready()
+        replica = leader.replica()
+        async with open_user(cluster.world, cluster.followers()[0].replica().address) as user:
+            assert (await user.send("T", b"poison")).remark == "ValueError: planted"
+            assert (await user.send("T", b"x")).code == 0
+        assert replica.ready

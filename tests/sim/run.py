@@ -299,6 +299,7 @@ OUR_MISTAKES = (
     "group failed; it is stopped, the process goes on",
     "a replica failed by our own mistake",
     "dispatch stopped",
+    "request failed",
     "a background task failed and is restarted",
     "a queue is not compacted this time",
 )

@@ -22,6 +22,7 @@ too.
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
@@ -94,6 +95,7 @@ if TYPE_CHECKING:
 
 __all__ = ["TYPES", "AckProcessor", "PopAnswers", "PopProcessor", "PopQuestions"]
 
+log = logging.getLogger(__name__)
 
 TYPES = tuple(SerializeType)
 
@@ -375,6 +377,10 @@ class PopProcessor(Feature):
             return True
         except Busy:
             self._respond(wait, ResponseCode.SYSTEM_BUSY, "[OVERLOAD]system busy, try again a little later")
+            return True
+        except Exception as error:  # this runs in the task that wakes held pops, too
+            log.exception("request failed", extra={"topic": wait.topic, "peer": wait.reply.peer})
+            self._respond(wait, ResponseCode.SYSTEM_ERROR, f"{type(error).__name__}: {error}")
             return True
         return self._nothing(wait, may_hold=may_hold)
 
