@@ -91,6 +91,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Messages were given up: `trimq admin dlq list -g GROUP` shows them."
+      - alert: TrimqBackgroundTaskFails
+        expr: sum by (cluster, node_id) (increase(trimq_task_failures_total[10m])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "A background task of {{ $labels.node_id }} fails: its log has the traceback."
       - alert: TrimqMessagesPassAGroupBy
         expr: max by (cluster, node_id) (trimq_groups_subscribed_differently + trimq_client_ids_doubled) > 0
         for: 5m

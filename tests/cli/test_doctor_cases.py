@@ -171,3 +171,16 @@ async def test_a_disk_that_fills_is_named_before_it_is_full(autojump_clock: obje
         (found,) = await here.findings()
         assert found.what == "the disk of n2 (broker-a) is nearly full"
         assert found.seen.startswith("95% are used")
+
+
+async def test_a_background_task_that_keeps_failing_is_named(autojump_clock: object, monkeypatch) -> None:
+    async def fails(_: object) -> float:
+        raise KeyError("planted")
+
+    async with ward() as here:
+        with monkeypatch.context() as patch:
+            patch.setattr("broker.features.delay.ScheduleService._deliver_due", fails)
+            await trio.sleep(20)
+            assert [each.what for each in await here.findings()] == ["a background task of n0 (broker-a) fails"]
+        await trio.sleep(75)
+        assert await here.findings() == []

@@ -265,6 +265,12 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
                 f"{diverged:,} committed messages are saved in its store: {machine.figures.get('divergedFiles', '')}",
                 f"on that machine: trimq admin diverged resend FILE -g {machine.group}, then delete the file",
             )
+        if failures := int(machine.figures.get("taskFailuresPerMinute", 0)):
+            yield Finding(
+                f"a background task of {machine.name} fails",
+                f"it failed {failures} times in the last minute: delays, retries or compaction may be held up",
+                "its log has the traceback: please report it as a bug",
+            )
         moved = int(machine.figures.get("clockMovedMs", 0))
         if abs(moved) > CLOCK_MS:
             seen = (

@@ -200,6 +200,7 @@ class BrokerAdmin:
             "clockMs": str(now),
             "divergedMessages": str(sum(count for _, count in status.diverged)),
             "divergedFiles": " ".join(path for path, _ in status.diverged),
+            "taskFailuresPerMinute": str(round(60 * rates.rate("task_failures", 6))),
             "clockMovedMs": str(round(now - parts.started_ms - passed_ms)),
             "brokerVersionDesc": VERSION_NAME,
             "brokerVersion": str(VERSION),
