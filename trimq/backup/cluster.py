@@ -9,7 +9,7 @@ under their own, `LOGICAL_GROUP`, wherever they are: another cluster spreads the
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -17,10 +17,11 @@ import msgspec
 import trimq
 from trimq.cli.admin.session import Session
 from trimq.cli.admin.spread import Placement, even_shares, not_drained
+from trimq.client.admin import ClusterGroup
 from trimq.client.connection import Instance, refusal
 from trimq.client.requests import BrokerApi
 from trimq.client.timing import side_by_side
-from trimq.errors import BadRequest, NoRoute
+from trimq.errors import BadRequest, NoRoute, group_is_down
 from trimq.message.names import LOGICAL_GROUP, group_of_retry, is_reserved, is_system_group, is_system_topic
 from trimq.wire.body.base import UNSET, Body, decode_body, encode_body
 from trimq.wire.body.route import TopicList
@@ -42,6 +43,7 @@ __all__ = [
     "has_members",
     "is_ours",
     "look",
+    "replica_groups",
     "restrict",
     "set_offsets",
     "spans",
@@ -90,9 +92,21 @@ class _Groups(Body, frozen=True, kw_only=True):
     subscriptionGroupTable: dict[str, dict[str, Any]] = {}  # Any: as above
 
 
+async def replica_groups(mq: trimq.Client, topics: Collection[str] = ()) -> Sequence[ClusterGroup]:
+    """The running replica groups. Raises `NoRoute` if one is down; with `topics`, only if it had one of them."""
+    cluster = await mq.admin.cluster()
+    if not cluster.missing:
+        return cluster.groups
+    if not topics:
+        raise group_is_down(*(group.name for group in cluster.missing))
+    for topic in topics:
+        await mq.instance.namesrv.require_all(topic)
+    return (await mq.admin.cluster()).groups  # a group that has returned meanwhile passed the check
+
+
 async def look(mq: trimq.Client, only: Collection[str] = ()) -> dict[str, Broker]:
     """All broker names of a cluster; `only`: nothing but these topics, and the groups that read them."""
-    groups = (await mq.admin.cluster()).groups
+    groups = await replica_groups(mq, only)
     logical = {
         topic for group in groups for topic in (await _topics(mq.instance, group.name)).topicQueueMappingInfoMap or ()
     }

@@ -23,7 +23,18 @@ import anyio.to_thread
 import msgspec
 
 import trimq
-from trimq.backup.cluster import Broker, GroupQueue, Span, define, has_members, look, restrict, set_offsets, spans
+from trimq.backup.cluster import (
+    Broker,
+    GroupQueue,
+    Span,
+    define,
+    has_members,
+    look,
+    replica_groups,
+    restrict,
+    set_offsets,
+    spans,
+)
 from trimq.backup.restore import OPTIONS, Copy, ids_from, pair, unique_id
 from trimq.backup.waiting import Waiting
 from trimq.client.producer import Producer, open_producer
@@ -192,7 +203,7 @@ class Mirror:
             return
         self._troubles.pop(None, None)
         if not self._pairs.keys() >= brokers.keys():
-            names = [group.name for group in (await self._target.admin.cluster()).groups]
+            names = [group.name for group in await replica_groups(self._target)]
             self._pairs = pair(sorted(brokers), names, self._brokers)
         new = [span for span in queues if span.place not in self._followed]
         if new:
@@ -220,6 +231,7 @@ class Mirror:
         brokers, queues = await self._survey()
         if self.stands.behind or any(str(span.place) not in self._tracks.queues for span in queues):
             return False
+        await replica_groups(self._target)
         await self._take_over(brokers)
         for name, broker in brokers.items():
             await restrict(self._target, self._pairs[name], broker)

@@ -23,7 +23,7 @@ import anyio.to_thread
 
 import trimq
 from trimq.backup.archive import Manifest, delayed_file, load, queue_file, read_chunks
-from trimq.backup.cluster import Broker, Span, belongs_to, define, has_members, restrict, set_offsets
+from trimq.backup.cluster import Broker, Span, belongs_to, define, has_members, replica_groups, restrict, set_offsets
 from trimq.backup.save import check
 from trimq.backup.waiting import Waiting, destination
 from trimq.client.options import ProducerOptions
@@ -183,7 +183,7 @@ async def restore(
     manifest = load(folder)
     assert manifest is not None
     wanted = _chosen(manifest, topics)
-    pairs = pair(sorted(wanted), [group.name for group in (await mq.admin.cluster()).groups], brokers)
+    pairs = pair(sorted(wanted), [group.name for group in await replica_groups(mq)], brokers)
     if rewind:
         await _require_stopped(mq, wanted, pairs)
     queues = [span for span in manifest.queues if span.broker in wanted and belongs_to(span.topic, topics)]
@@ -211,6 +211,7 @@ async def restore(
             moved(len(records))
     for name, broker in wanted.items():
         await restrict(mq, pairs[name], broker)
+    await replica_groups(mq)
     return Restored(
         topics=len({topic for broker in wanted.values() for topic in broker.topics}),
         groups=len({group for broker in wanted.values() for group in broker.groups}),

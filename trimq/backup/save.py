@@ -32,7 +32,7 @@ from trimq.backup.archive import (
     store,
     write_chunk,
 )
-from trimq.backup.cluster import Span, belongs_to, look, spans
+from trimq.backup.cluster import Span, belongs_to, look, replica_groups, spans
 from trimq.backup.waiting import Waiting
 from trimq.client.timing import side_by_side
 from trimq.errors import BadInput, BadRequest, NoRoute
@@ -78,6 +78,7 @@ async def save(
     `begin` is told what will be saved, and gives what to call with each number of messages that came.
     """
     manifest = _begun(folder)
+    await replica_groups(mq, topics)
     again = manifest is not None
     if manifest is None:
         manifest = await _cut(mq, folder, topics)
