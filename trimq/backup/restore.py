@@ -11,10 +11,12 @@ what is found there is compared with what should be.
 
 from __future__ import annotations
 
+import logging
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
@@ -25,26 +27,29 @@ import trimq
 from trimq.backup.archive import Manifest, delayed_file, load, queue_file, read_chunks
 from trimq.backup.cluster import Broker, Span, belongs_to, define, has_members, replica_groups, restrict, set_offsets
 from trimq.backup.save import check
-from trimq.backup.waiting import Waiting, destination
+from trimq.backup.waiting import LEVELS_TOPIC, Waiting, destination
 from trimq.client.options import ProducerOptions
 from trimq.client.producer import Producer, open_producer
 from trimq.client.timing import side_by_side
-from trimq.errors import BadRequest, NotStored, SendUnknown, TrimqError
+from trimq.errors import BadRequest, NotStored, RecordError, SendUnknown, TrimqError
 from trimq.message.compression import decompress
 from trimq.message.ids import offset_message_id
 from trimq.message.names import LOGICAL_GROUP
-from trimq.message.properties import DELAYS, MARKS, append, get
+from trimq.message.properties import DELAYS, EXPIRES, MARKS, MAX_BYTES, annotated, append, get
 from trimq.message.record import Record, unpack_record, unpack_records
-from trimq.message.sysflag import COMPRESSED
 
 __all__ = ["OPTIONS", "Copy", "Restored", "contents", "ids_from", "pair", "restore", "unique_id"]
+
+log = logging.getLogger(__name__)
 
 OPTIONS = ProducerOptions("TRIMQ_COPY", max_in_flight=8192)
 """Of the producer that sends them."""
 PATIENCE_S = 600.0
 """For so long the other cluster may take nothing."""
-_JOURNEY = frozenset({*MARKS, *DELAYS, b"TRAN_MSG", b"__CRC32#"})
+_JOURNEY = frozenset({*MARKS, *DELAYS, b"TRAN_MSG", b"TIMER_DEL_UNIQKEY", b"__CRC32#"})
 """Properties that were of a message's way into its queue: sent with them, it would wait, or be half, once more."""
+_STAMPS_BYTES = 512
+"""Space for the properties that the destination adds."""
 
 
 def unique_id(record: Record) -> str:
@@ -55,18 +60,47 @@ def unique_id(record: Record) -> str:
 
 def contents(record: Record) -> tuple[bytes, bytes, int]:
     """What a copy has to have in common with its original: body, properties, flag."""
-    body = decompress(record.body, record.sys_flag) if record.sys_flag & COMPRESSED else bytes(record.body)
-    own = [item for item in record.properties.split(b"\x02") if item.partition(b"\x01")[0] not in _JOURNEY]
-    return body, b"\x02".join(own), record.flag
+    own = [item for item in record.properties.split(b"\x02") if _is_copied(item)]
+    return _body(record), b"\x02".join(own), record.flag
+
+
+def _is_copied(item: bytes) -> bool:
+    name, _, value = item.partition(b"\x01")
+    if name == EXPIRES.encode():  # brokers ignore an invalid one in a stored message, but refuse it in a send
+        return value.isdigit() and 13 <= len(value) <= 15
+    return name not in _JOURNEY
+
+
+def _body(record: Record) -> bytes:
+    try:
+        return decompress(record.body, record.sys_flag)
+    except RecordError as error:  # consumers get the same bytes
+        log.warning("the body of message %r cannot be decompressed and is used as stored: %s", unique_id(record), error)
+        return bytes(record.body)
+
+
+def _text(properties: bytes, id: str) -> str:
+    """Requests carry properties as text, so invalid UTF-8 becomes U+FFFD, or `?` where that would be too long."""
+    with suppress(UnicodeDecodeError):
+        return properties.decode()
+    log.warning("message %r has invalid UTF-8 in its properties, which is replaced in the copy", id)
+    text = properties.decode("utf-8", "replace")
+    if len(text.encode()) <= MAX_BYTES - _STAMPS_BYTES:
+        return text
+    items = text.split("\x02")
+    return "\x02".join(item if item.startswith("UNIQ_KEY\x01") else item.replace("\ufffd", "?") for item in items)
 
 
 def _postponed(message: trimq.Message, properties: bytes, record: Record) -> tuple[trimq.Message, bytes]:
-    """A timed message keeps its time; one with a delay level waits for that level anew."""
-    if due := get(record.properties, b"TIMER_OUT_MS"):
-        at = datetime.fromtimestamp(int(due) / 1000, UTC)
-        return replace(message, at=at), append(properties, b"TIMER_DELIVER_MS", due)
-    level = record.queue_id + 1
-    return replace(message, delay_level=level), append(properties, b"DELAY", b"%d" % level)
+    """A timed message keeps its time, or is due at once if that is invalid; a delay level starts again."""
+    if record.topic == LEVELS_TOPIC.encode():
+        level = record.queue_id + 1
+        return replace(message, delay_level=level), append(properties, b"DELAY", b"%d" % level)
+    due = get(record.properties, b"TIMER_OUT_MS") or b""
+    if not due.isdigit() or len(due) > 18:
+        return message, properties
+    # `delay` only marks the message as timed: the property has the time, which a datetime may not be able to hold.
+    return replace(message, delay=timedelta()), append(properties, b"TIMER_DELIVER_MS", due)
 
 
 class Copy:
@@ -85,9 +119,11 @@ class Copy:
         for record in records:
             body, properties, flag = contents(record)
             message = trimq.Message(topic=self.queue.topic, body=body, flag=flag, id=unique_id(record))
+            if not get(properties, b"UNIQ_KEY"):  # its id is its position, and a resumed copy finds it by its id
+                properties = annotated(properties, {b"UNIQ_KEY": message.id.encode()})
             if delayed:
                 message, properties = _postponed(message, properties, record)
-            messages.append((message, properties.decode("utf-8", "replace"), self.queue))
+            messages.append((message, _text(properties, message.id), self.queue))
         sent: list[trimq.Receipt | TrimqError] = [SendUnknown("no answer before the deadline")] * len(records)
         with anyio.move_on_after(PATIENCE_S):
             sent = await self._producer.send_stored(messages)

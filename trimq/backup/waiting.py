@@ -29,7 +29,7 @@ from trimq.wire.body.topic_config import TimedMessage, TimerList, TransactionLis
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 
-__all__ = ["Waiting", "destination"]
+__all__ = ["LEVELS_TOPIC", "Waiting", "destination"]
 
 LEVELS_TOPIC = "SCHEDULE_TOPIC_XXXX"
 TRANSIT_S = 10.0
@@ -52,11 +52,12 @@ class _Timers(Body, frozen=True, kw_only=True):
 
 def destination(record: Record, broker: str) -> trimq.Queue:
     """Where a waiting message goes at its time."""
-    return trimq.Queue(_topic(record.properties), broker, int(get(record.properties, b"REAL_QID") or 0))
+    queue = get(record.properties, b"REAL_QID") or b""
+    return trimq.Queue(_topic(record.properties), broker, int(queue) if queue.isdigit() and len(queue) < 10 else 0)
 
 
 def _topic(properties: bytes) -> str:
-    return (get(properties, b"REAL_TOPIC") or b"").decode()
+    return (get(properties, b"REAL_TOPIC") or b"").decode(errors="replace")
 
 
 class Waiting:
