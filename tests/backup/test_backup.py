@@ -27,6 +27,7 @@ from trimq.message.properties import get
 from trimq.message.record import pack_record, unpack_record
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.system import TrioNetwork
+from trimq.wire.codes import RequestCode
 
 Names = Callable[[str], str]
 STAMPS = {"MSG_REGION", "TRACE_ON", "CLUSTER"}
@@ -287,3 +288,21 @@ def test_messages_past_their_time_to_live_are_no_loss(old: str, new: str, fresh:
     with blocking.connect(new) as mq, mq.pull() as reader:
         (message,) = reader.iterate(topic)
         assert round((int(message.properties["TIMER_EXPIRE_MS"]) - message.stored_ms) / 3_600_000) == 2
+
+
+def test_a_dead_letter_keeps_its_origin(old: str, new: str, fresh: Names, tmp_path: Path) -> None:
+    topic = "%DLQ%" + fresh("g")
+    origin = {"RETRY_TOPIC": "orders", "DLQ_ORIGIN_TOPIC": "orders"}
+
+    async def send() -> None:
+        async with trimq.connect(old) as mq, open_remoting_client(TrioNetwork()) as client:
+            user = User(client, (await mq.admin.cluster()).groups[0].addresses[0])
+            ext = {"topic": topic, "readQueueNums": "1", "writeQueueNums": "1", "perm": "6"}
+            assert (await user.ask(RequestCode.UPDATE_AND_CREATE_TOPIC, ext)).code == 0
+            assert (await user.send(topic, b"x", props=origin)).code == 0
+
+    trio.run(send)
+    run("backup", tmp_path, "-n", old, "-t", topic)
+    run("restore", tmp_path, "-n", new)
+    (message,) = trio.run(everything, new, topic, [])[0]
+    assert origin.items() <= message[5].items()

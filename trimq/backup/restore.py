@@ -35,7 +35,7 @@ from trimq.errors import BadRequest, NotStored, RecordError, SendUnknown, TrimqE
 from trimq.message.compression import decompress
 from trimq.message.ids import offset_message_id
 from trimq.message.names import LOGICAL_GROUP
-from trimq.message.properties import DELAYS, EXPIRES, MARKS, MAX_BYTES, annotated, append, get
+from trimq.message.properties import DELAYS, EXPIRES, MARKS, MAX_BYTES, ORIGIN, annotated, append, get
 from trimq.message.record import Record, unpack_record, unpack_records
 
 __all__ = ["OPTIONS", "Copy", "Restored", "contents", "ids_from", "pair", "restore", "unique_id"]
@@ -46,7 +46,7 @@ OPTIONS = ProducerOptions("TRIMQ_COPY", max_in_flight=8192)
 """Of the producer that sends them."""
 PATIENCE_S = 600.0
 """For so long the other cluster may take nothing."""
-_JOURNEY = frozenset({*MARKS, *DELAYS, b"TRAN_MSG", b"TIMER_DEL_UNIQKEY", b"__CRC32#"})
+_JOURNEY = frozenset({*MARKS, *DELAYS, b"TRAN_MSG", b"TIMER_DEL_UNIQKEY", b"__CRC32#"}) - set(ORIGIN)
 """Properties that were of a message's way into its queue: sent with them, it would wait, or be half, once more."""
 _STAMPS_BYTES = 512
 """Space for the properties that the destination adds."""
