@@ -78,28 +78,32 @@ TURN: Final = 0x7472696D71
 Connection: TypeAlias = sqlite3.Connection | Any
 """Any: psycopg's or Django's, which are not installed everywhere."""
 
-_SCHEMA: Final = """
-CREATE TABLE IF NOT EXISTS trimq_outbox (
-    number INTEGER PRIMARY KEY AUTOINCREMENT,
-    topic  TEXT NOT NULL,
-    body   BLOB NOT NULL,
-    fields TEXT NOT NULL,
-    batch  INTEGER,
-    alone  INTEGER NOT NULL DEFAULT 0,
-    error  TEXT
-);
-CREATE INDEX IF NOT EXISTS trimq_outbox_open ON trimq_outbox (number) WHERE batch IS NULL AND error IS NULL;
-CREATE INDEX IF NOT EXISTS trimq_outbox_sent ON trimq_outbox (batch) WHERE batch IS NOT NULL;
-CREATE TABLE IF NOT EXISTS trimq_outbox_batch (
-    number INTEGER PRIMARY KEY AUTOINCREMENT,
-    replica_group TEXT NOT NULL,
-    topic  TEXT NOT NULL,
-    queue  INTEGER NOT NULL,
-    first  INTEGER NOT NULL,
-    size   INTEGER NOT NULL
-);
-CREATE TABLE IF NOT EXISTS trimq_outbox_state (name TEXT PRIMARY KEY, value TEXT NOT NULL);
-"""
+_SCHEMA: Final = {
+    "trimq_outbox": """CREATE TABLE IF NOT EXISTS trimq_outbox (
+        number INTEGER PRIMARY KEY AUTOINCREMENT,
+        topic  TEXT NOT NULL,
+        body   BLOB NOT NULL,
+        fields TEXT NOT NULL,
+        batch  BIGINT,
+        alone  INTEGER NOT NULL DEFAULT 0,
+        error  TEXT
+    )""",
+    "trimq_outbox_open": (
+        "CREATE INDEX IF NOT EXISTS trimq_outbox_open ON trimq_outbox (number) WHERE batch IS NULL AND error IS NULL"
+    ),
+    "trimq_outbox_sent": "CREATE INDEX IF NOT EXISTS trimq_outbox_sent ON trimq_outbox (batch) WHERE batch IS NOT NULL",
+    "trimq_outbox_batch": """CREATE TABLE IF NOT EXISTS trimq_outbox_batch (
+        number INTEGER PRIMARY KEY AUTOINCREMENT,
+        replica_group TEXT NOT NULL,
+        topic  TEXT NOT NULL,
+        queue  INTEGER NOT NULL,
+        first  BIGINT NOT NULL,
+        size   INTEGER NOT NULL
+    )""",
+    "trimq_outbox_state": "CREATE TABLE IF NOT EXISTS trimq_outbox_state (name TEXT PRIMARY KEY, value TEXT NOT NULL)",
+}
+_BIGINT_COLUMNS: Final = {"trimq_outbox": "batch", "trimq_outbox_batch": "first"}
+"""By table: the column that older versions created with 32 bits in PostgreSQL."""
 
 
 def _run(db: Connection, statement: str, *values: object) -> Any:  # Any: a cursor
@@ -112,8 +116,9 @@ def _run(db: Connection, statement: str, *values: object) -> Any:  # Any: a curs
 
 
 def create(db: Connection) -> None:
-    """Create the outbox's tables where they are missing. Commits, but for Django, whose migrations do."""
-    _create(db)
+    """Create or upgrade the outbox's tables. Commits, but for Django, whose migrations do."""
+    for statement in _schema_changes(db, current_schema_only=True):
+        _run(db, statement)
     if not hasattr(db, "vendor"):
         db.commit()
 
@@ -475,12 +480,46 @@ async def open_relay(client: Client, path: str | Path) -> AsyncIterator[Relay]:
 # --- what is done inside one transaction
 
 
+def _schema_changes(db: Connection, *, current_schema_only: bool) -> list[str]:
+    """The statements that bring the tables up to date.
+
+    PostgreSQL's catalog is read first: even with IF NOT EXISTS, its DDL needs the owner's rights and blocks writers.
+    """
+    if isinstance(db, sqlite3.Connection) or getattr(db, "vendor", "postgresql") != "postgresql":
+        return list(_SCHEMA.values())
+    where = "quote_ident(current_schema()) || '.' || " if current_schema_only else ""
+    changes = []
+    for name, statement in _SCHEMA.items():
+        columns = dict(
+            _run(
+                db,
+                "SELECT attname::text, atttypid::regtype::text FROM pg_attribute"  # noqa: S608
+                f" WHERE attrelid = to_regclass({where}?::text)",
+                name,
+            ).fetchall()
+        )
+        if not columns:
+            serial = statement.replace("INTEGER PRIMARY KEY AUTOINCREMENT", "BIGSERIAL PRIMARY KEY")
+            changes.append(serial.replace("BLOB", "BYTEA"))
+        elif (column := _BIGINT_COLUMNS.get(name)) and columns.get(column) == "integer":
+            changes.append(f"ALTER TABLE {name} ALTER COLUMN {column} TYPE BIGINT")
+    return changes
+
+
 def _create(db: Connection) -> None:
-    schema = _SCHEMA
-    if not isinstance(db, sqlite3.Connection) and getattr(db, "vendor", "postgresql") == "postgresql":
-        schema = schema.replace("INTEGER PRIMARY KEY AUTOINCREMENT", "BIGSERIAL PRIMARY KEY").replace("BLOB", "BYTEA")
-    for statement in schema.strip().removesuffix(";").split(";"):
-        _run(db, statement)
+    if not isinstance(db, sqlite3.Connection):
+        # Writers queue up behind DDL that waits for a lock, so give up soon; the relay retries.
+        _run(db, "SET LOCAL lock_timeout = '200ms'")
+    for statement in _schema_changes(db, current_schema_only=False):
+        try:
+            _run(db, statement)
+        except Exception as error:
+            if getattr(error, "sqlstate", None) != "42501":  # insufficient_privilege
+                raise
+            raise BadRequest(
+                f"the outbox's tables must be created or upgraded: {error}",
+                advice="call trimq.outbox.create(db) once as their owner",
+            ) from error
 
 
 def _producer_id(db: Connection, fresh: str) -> str:

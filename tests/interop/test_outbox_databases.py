@@ -1,0 +1,73 @@
+"""The outbox with PostgreSQL and with third-party database drivers."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.interop.environments import python_with
+from tests.interop.test_frameworks import REQUIREMENTS, ROOT, postgres  # noqa: F401  # a fixture
+from trimq.testing.cluster import ClusterThread
+
+pytestmark = pytest.mark.interop
+
+Program = Callable[[str], None]
+
+PRELUDE = """
+import asyncio, sys, psycopg, trimq
+from trimq import blocking, outbox
+from trimq.errors import BadRequest
+
+url, namesrv = sys.argv[1:]
+db = psycopg.connect(url, autocommit=True)
+outbox.create(db)
+
+def message():
+    return trimq.Message(topic="orders", body=b"lamp")
+
+def relay(address):
+    with blocking.connect(namesrv) as mq, mq.outbox(address) as running:
+        running.drain(timeout=30)
+    assert outbox.pending(db) == 0
+
+def refused(text, call, *args):
+    try:
+        call(*args)
+    except BadRequest as error:
+        assert text in str(error), error
+    else:
+        raise AssertionError(f"{call} accepted {args}")
+"""
+
+
+@pytest.fixture
+def program(postgres: str, mq_cluster: ClusterThread, tmp_path: Path) -> Program:  # noqa: F811
+    python = python_with(*REQUIREMENTS, "--editable", str(ROOT))
+
+    def run(text: str) -> None:
+        command = [str(python), "-c", PRELUDE + text, postgres, mq_cluster.namesrv]
+        subprocess.run(command, cwd=tmp_path, check=True, timeout=90)
+
+    return run
+
+
+def test_a_relay_upgrades_old_tables_and_otherwise_needs_no_ddl(program: Program) -> None:
+    program("""
+db.execute("ALTER TABLE trimq_outbox ALTER batch TYPE INTEGER; ALTER TABLE trimq_outbox_batch ALTER first TYPE INTEGER")
+db.execute("SELECT setval('trimq_outbox_batch_number_seq', 3000000000)")
+db.execute("CREATE ROLE relay LOGIN; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO relay")
+db.execute("GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO relay")
+unprivileged = url.replace("shop@", "relay@")
+outbox.put(db, message())
+refused("as their owner", relay, unprivileged)
+relay(url)
+db.execute("UPDATE trimq_outbox_state SET value = (value::bigint + 3000000000)::text WHERE name LIKE 'next:%'")
+outbox.put(db, message())
+with psycopg.connect(url) as writer:
+    outbox.put(writer, message())  # DDL would wait for this transaction
+    outbox.create(db)
+    relay(unprivileged)
+""")
