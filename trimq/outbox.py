@@ -19,6 +19,11 @@ its producer sequence are committed to the database. A relay that starts anew re
 recognises it (docs/protocol.md, "Sends that are stored once"). Two relays on one database do no harm: they repeat each
 other's batches. At a broker that is not ours sequences mean nothing, and a crash can send a batch twice.
 
+The database may go back in time (a restored backup, a promoted standby), and its sequences with it. So each batch skips
+a number of sequences that is a hash of its message ids, and a "duplicate" response can only be about those ids. A broker
+that is ahead of the database reveals the restore: the relay then takes a new producer id and has the broker look up the
+ids of all waiting rows before it stores them.
+
 Rows keep their order per queue: messages of one `order_key` stay in order. A row that the broker refuses for good
 (too large, topic unknown) is put aside with its error and does not hold up the others: `failed` lists them.
 
@@ -28,10 +33,13 @@ or by an advisory lock, which does not hold up those who put messages in.
 
 from __future__ import annotations
 
+import hashlib
 import json
 import sqlite3
+import zlib
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -44,7 +52,7 @@ import anyio.to_thread
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, expiry, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, from_ms, to_ms
-from trimq.client.routes import Route, interleave, pick_by_key
+from trimq.client.routes import Route, pick_by_key
 from trimq.client.timing import open_background
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
@@ -74,6 +82,8 @@ LOCKED_S: Final = 5.0
 COMPRESS_OVER: Final = 4096
 TURN: Final = 0x7472696D71
 """The advisory lock of PostgreSQL's relays: "trimq"."""
+SEQUENCE_MAX: Final = 1 << 62
+"""Past this sequence, the outbox starts over with a new producer id."""
 
 Connection: TypeAlias = sqlite3.Connection | Any
 """Any: psycopg's or Django's, which are not installed everywhere."""
@@ -214,6 +224,22 @@ class _Batch:
     queue: Queue
     first: int
     rows: tuple[_Row, ...]
+    pid: str
+    previous_end: int
+    """The sequence after the last batch that the database knows this replica group to have stored."""
+    restored: bool
+    """Whether it has rows from a restored database, which may have been sent since the copy was made."""
+
+    @property
+    def identified(self) -> bool:
+        """Whether the sequence identifies the messages. False for a batch left by an older relay."""
+        return self.first == self.previous_end + _gap(self.rows)
+
+
+def _gap(rows: Sequence[_Row]) -> int:
+    """The number of sequences to skip before these rows: a 40-bit hash of their ids, never 0."""
+    ids = json.dumps([(row.message.topic, row.message.id) for row in rows])
+    return 1 + int.from_bytes(hashlib.blake2b(ids.encode(), digest_size=5).digest())
 
 
 class _Sqlite:
@@ -277,8 +303,10 @@ class Relay:
     def __init__(self, client: Client, place: _Sqlite | _Postgres) -> None:
         self._instance: Instance = client.instance
         self._place = place
-        self._pid = ""
-        self._turn = 0
+        self._confirmed: dict[str, tuple[str, int]] = {}
+        """By replica group: producer id and end sequence of the last batch that it acknowledged to this relay."""
+        self._turns: Counter[str] = Counter()
+        """Batches by replica group, for taking its queues in turn."""
         self._refused_by: dict[int, set[str]] = {}
         """Of a row that a replica group does not take: which groups have said so."""
         self._wake = anyio.Event()
@@ -307,13 +335,14 @@ class Relay:
 
     async def run(self) -> None:
         """Send until cancelled. What fails for a while is tried again."""
-        self._pid = await self._with_db(_producer_id, f"{self._instance.rng.getrandbits(64):016x}")
         waits = False
         while True:
             self._wake = anyio.Event()
             try:
                 # What an earlier life (or another relay) has begun comes first, exactly as it was.
                 for begun in await self._with_db(_unsettled):
+                    with suppress(NoRoute):  # a new client learns the replica group's addresses from the route
+                        await self._instance.routes.publish_route(begun.queue.topic, DEFAULT_TOPIC_QUEUES)
                     await self._send(begun, again=True)
                 asked = self._asked
                 while (batch := await self._next()) is not None:
@@ -331,6 +360,9 @@ class Relay:
                     log.warning("the outbox waits for a broker", extra={"path": self._place.name, "error": str(error)})
                 waits = True
                 await anyio.sleep(RETRY_S)
+
+    def _new_pid(self) -> str:
+        return f"{self._instance.rng.getrandbits(64):016x}"
 
     async def _with_db(self, work: Callable[..., T], *args: object) -> T:
         """`work` in a thread, with a connection of its own, as one transaction; waits for a database that is locked."""
@@ -356,21 +388,23 @@ class Relay:
             return None
         route, rows = await self._first_routed(rows)
         head = rows[0].message
-        self._turn += 1
         queue = self._target(route, rows[0])
+        self._turns[queue.group] += 1
         chosen = [rows[0]]
         size = len(head.body)
         for row in rows[1:]:
             if rows[0].alone or is_postponed(head) or head.priority is not None:
                 break
             message = row.message
-            if message.topic != head.topic or (message.order_key and self._target(route, row) != queue):
+            if message.topic != head.topic:
+                continue
+            if self._target(route, row) != queue if message.order_key else self._group(route, row) != queue.group:
                 continue
             size += len(message.body) + 256
             if size > BATCH_BYTES or row.alone or is_postponed(message) or message.priority is not None:
                 break
             chosen.append(row)
-        return await self._with_db(_assign, queue, chosen)
+        return await self._with_db(_assign, queue, chosen, self._new_pid())
 
     async def _first_routed(self, rows: list[_Row]) -> tuple[Route, list[_Row]]:
         """The rows from the first on whose topic can be written to now, and its route. Raises when there is none."""
@@ -394,10 +428,16 @@ class Relay:
     def _target(self, route: Route, row: _Row) -> Queue:
         if row.message.order_key:
             return pick_by_key(route.write_queues, row.message.order_key)
-        refused_by = self._refused_by.get(row.number, ())
-        spread = [queue for queue in interleave(route.write_queues) if queue.group not in refused_by]
-        spread = spread or interleave(route.write_queues)
-        return spread[self._turn % len(spread)]
+        group = self._group(route, row)
+        queues = [queue for queue in route.write_queues if queue.group == group]
+        return queues[self._turns[group] % len(queues)]
+
+    def _group(self, route: Route, row: _Row) -> str:
+        """The replica group for a row without an order key: the same after a restore, so that it finds the id."""
+        queues: Sequence[Queue] = route.write_queues
+        if refused_by := self._refused_by.get(row.number):
+            queues = [queue for queue in queues if queue.group not in refused_by] or queues
+        return queues[zlib.crc32(row.message.id.encode()) % len(queues)].group
 
     async def _another_may_take(self, row: _Row, refused: Queue) -> bool:
         """Whether there is another queue for a row whose topic this replica group does not take (any more)."""
@@ -410,42 +450,58 @@ class Relay:
         return False
 
     async def _send(self, batch: _Batch, *, again: bool) -> None:
+        group = await self._instance.routes.find_home(batch.queue)
+        again = again or batch.restored
+        # Unless this relay saw the previous batch stored, first offer this one without skipping the gap.
+        # The broker rejects it with the sequence that it expects, which shows whether it is ahead of the database.
+        in_step = self._confirmed.get(batch.queue.group) == (batch.pid, batch.previous_end)
+        answer = await self._request(group, batch, batch.first if in_step else batch.previous_end, again=again)
+        if answer.code == ResponseCode.OUT_OF_SEQUENCE and answer.ext.get("next") == str(batch.previous_end):
+            answer = await self._request(group, batch, batch.first, again=again)
+        duplicate = bool(answer.ext.get("dup"))
+        if answer.code in _SEQUENCE_CONFLICT or (duplicate and not batch.identified):
+            if await self._with_db(_recover, batch, self._new_pid()):
+                log.warning(
+                    "the broker is ahead of the outbox's database, as after a restore: checking waiting rows by id",
+                    extra={"path": self._place.name, "group": group},
+                )
+        elif answer.code in _STORED:
+            self._instance.routes.stored(batch.queue.topic, group)
+            self._confirmed[batch.queue.group] = (batch.pid, batch.first + len(batch.rows))
+            self.sent += len(batch.rows)
+            self.duplicates += len(batch.rows) if duplicate else 0
+            await self._with_db(_settle, batch)
+            self._refused_by.pop(batch.rows[0].number, None)
+        elif answer.code in _REFUSED:
+            # Surely not stored: its numbers are free again.
+            here = answer.code in (ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST)
+            final = len(batch.rows) == 1 and not (here and await self._another_may_take(batch.rows[0], batch.queue))
+            await self._with_db(_refused, batch, str(refusal(answer, group)) if final else None)
+        else:
+            raise refusal(answer, group)
+
+    async def _request(self, group: str, batch: _Batch, floor: int, *, again: bool) -> Command:
         single = len(batch.rows) == 1
         messages = [prepare(row.message, COMPRESS_OVER if single else 1 << 62) for row in batch.rows]
         ext = send_fields(batch.queue, messages, PRODUCER_GROUP, self._instance.clock.wall_ms())
-        ext.update(pid=self._pid, pe="0", ps=str(batch.first), pf=str(batch.first))
+        ext.update(pid=batch.pid, pe="0", ps=str(batch.first), pf=str(floor))
         if again:
-            ext["again"] = "1"  # should the broker have forgotten this producer, it looks the ids up
+            ext["again"] = "1"  # if the sequence is new to the broker, it looks the ids up
         command = Command(
             code=RequestCode.SEND_MESSAGE_V2 if single else RequestCode.SEND_BATCH_MESSAGE,
             ext=ext,
             body=messages[0].body if single else batch_body(messages),
         )
-        group = await self._instance.routes.find_home(batch.queue)
-        answer = await self._instance.call(group, command, deadline=anyio.current_time() + ANSWER_S)
-        if answer.code in _STORED:
-            self._instance.routes.stored(batch.queue.topic, group)
-            self.sent += len(messages)
-            self.duplicates += len(messages) if answer.ext.get("dup") else 0
-            await self._with_db(_settle, batch.number)
-            self._refused_by.pop(batch.rows[0].number, None)
-        elif answer.code in _REFUSED:
-            # Surely not stored: its numbers are free again.
-            here = answer.code in (ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST)
-            final = single and not (here and await self._another_may_take(batch.rows[0], batch.queue))
-            await self._with_db(_refused, batch.number, str(refusal(answer, group)) if final else None)
-        else:
-            raise refusal(answer, group)
+        return await self._instance.call(group, command, deadline=anyio.current_time() + ANSWER_S)
 
 
+_SEQUENCE_CONFLICT: Final = frozenset({ResponseCode.STALE_SEQUENCE, ResponseCode.OUT_OF_SEQUENCE})
 _STORED: Final = frozenset(
     {
         ResponseCode.SUCCESS,
         ResponseCode.FLUSH_DISK_TIMEOUT,
         ResponseCode.SLAVE_NOT_AVAILABLE,
         ResponseCode.FLUSH_SLAVE_TIMEOUT,
-        # Another relay has settled this batch and gone on.
-        ResponseCode.STALE_SEQUENCE,
     }
 )
 _REFUSED: Final = frozenset(
@@ -522,10 +578,22 @@ def _create(db: Connection) -> None:
             ) from error
 
 
-def _producer_id(db: Connection, fresh: str) -> str:
-    _run(db, "INSERT INTO trimq_outbox_state VALUES ('pid', ?) ON CONFLICT DO NOTHING", fresh)
-    (pid,) = _run(db, "SELECT value FROM trimq_outbox_state WHERE name = 'pid'").fetchone()
-    return str(pid)
+def _state(db: Connection) -> dict[str, str]:
+    return dict(_run(db, "SELECT name, value FROM trimq_outbox_state").fetchall())
+
+
+def _set_state(db: Connection, name: str, value: object) -> None:
+    _run(
+        db,
+        "INSERT INTO trimq_outbox_state VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = excluded.value",
+        *(name, str(value)),
+    )
+
+
+def _batch(state: dict[str, str], number: int, queue: Queue, first: int, rows: Sequence[_Row]) -> _Batch:
+    previous_end = int(state.get(f"next:{queue.group}", 0))
+    restored = any(row.number <= int(state.get("restored", 0)) for row in rows)
+    return _Batch(number, queue, first, tuple(rows), state["pid"], previous_end, restored)
 
 
 def _message(topic: str, body: bytes, text: str) -> Message:
@@ -565,25 +633,29 @@ def _unsettled(db: Connection) -> list[_Batch]:
                 number,
             )
         )
-        found.append(_Batch(number, Queue(topic, group, queue), first, tuple(rows)))
+        found.append(_batch(_state(db), number, Queue(topic, group, queue), first, rows))
     return found
 
 
-def _assign(db: Connection, queue: Queue, rows: Sequence[_Row]) -> _Batch | None:
-    """Fix what the next batch is. None when another relay was faster."""
+def _assign(db: Connection, queue: Queue, rows: Sequence[_Row], new_pid: str) -> _Batch | None:
+    """Fix what the next batch is. None when another relay was faster, or a restore has replaced the rows."""
     marks = ",".join("?" * len(rows))
     numbers = [row.number for row in rows]
-    (free,) = _run(
+    free = _run(
         db,
-        f"SELECT count(*) FROM trimq_outbox WHERE number IN ({marks}) AND batch IS NULL AND error IS NULL",  # noqa: S608
+        f"SELECT fields FROM trimq_outbox WHERE number IN ({marks})"  # noqa: S608
+        " AND batch IS NULL AND error IS NULL ORDER BY number",
         *numbers,
-    ).fetchone()
+    ).fetchall()
     (open_batches,) = _run(db, "SELECT count(*) FROM trimq_outbox_batch").fetchone()
-    if free != len(rows) or open_batches:
+    if open_batches or [json.loads(fields)["id"] for (fields,) in free] != [row.message.id for row in rows]:
         return None
-    name = f"next:{queue.group}"
-    row = _run(db, "SELECT value FROM trimq_outbox_state WHERE name = ?", name).fetchone()
-    first = int(row[0]) if row else 0
+    state, name = _state(db), f"next:{queue.group}"
+    if "pid" not in state or int(state.get(name, 0)) > SEQUENCE_MAX:
+        _run(db, "DELETE FROM trimq_outbox_state WHERE name LIKE ?", "next:%")
+        _set_state(db, "pid", new_pid)
+        state = _state(db)
+    first = int(state.get(name, 0)) + _gap(rows)
     _run(
         db,
         "INSERT INTO trimq_outbox_batch (replica_group, topic, queue, first, size) VALUES (?, ?, ?, ?, ?)",
@@ -591,25 +663,37 @@ def _assign(db: Connection, queue: Queue, rows: Sequence[_Row]) -> _Batch | None
     )
     (batch,) = _run(db, "SELECT max(number) FROM trimq_outbox_batch").fetchone()
     _run(db, f"UPDATE trimq_outbox SET batch = ? WHERE number IN ({marks})", batch, *numbers)  # noqa: S608
-    return _Batch(batch, queue, first, tuple(rows))
+    return _batch(state, batch, queue, first, rows)
 
 
-def _settle(db: Connection, number: int) -> None:
-    """The batch is stored. Does nothing when another relay has noted that before."""
-    row = _run(db, "SELECT replica_group, first, size FROM trimq_outbox_batch WHERE number = ?", number).fetchone()
-    if row is None:
-        return
-    group, first, size = row
-    _run(
-        db,
-        "INSERT INTO trimq_outbox_state VALUES (?, ?) ON CONFLICT (name) DO UPDATE SET value = excluded.value",
-        *(f"next:{group}", str(first + size)),
-    )
-    _run(db, "DELETE FROM trimq_outbox WHERE batch = ?", number)
-    _run(db, "DELETE FROM trimq_outbox_batch WHERE number = ?", number)
+def _close(db: Connection, batch: _Batch) -> bool:
+    """Delete the record of a batch. False when it is gone: another relay has closed it, or a restore has undone it."""
+    cursor = _run(db, "DELETE FROM trimq_outbox_batch WHERE number = ? AND first = ?", batch.number, batch.first)
+    return bool(cursor.rowcount)
 
 
-def _refused(db: Connection, number: int, error: str | None) -> None:
+def _settle(db: Connection, batch: _Batch) -> None:
+    """The batch is stored: delete its rows."""
+    if _close(db, batch):
+        _set_state(db, f"next:{batch.queue.group}", batch.first + len(batch.rows))
+        _run(db, "DELETE FROM trimq_outbox WHERE batch = ?", batch.number)
+
+
+def _refused(db: Connection, batch: _Batch, error: str | None) -> None:
     """The batch surely is not stored: note why (one row), or try its rows one by one to find the one at fault."""
-    _run(db, "UPDATE trimq_outbox SET batch = NULL, alone = 1, error = ? WHERE batch = ?", error, number)
-    _run(db, "DELETE FROM trimq_outbox_batch WHERE number = ?", number)
+    if _close(db, batch):
+        _run(db, "UPDATE trimq_outbox SET batch = NULL, alone = 1, error = ? WHERE batch = ?", error, batch.number)
+
+
+def _recover(db: Connection, batch: _Batch, new_pid: str) -> bool:
+    """Release a batch whose sequence the broker has passed, and mark all waiting rows as possibly sent.
+
+    False when the batch is closed already: then it was another relay that moved the sequence on.
+    """
+    if not _close(db, batch):
+        return False
+    _run(db, "UPDATE trimq_outbox SET batch = NULL WHERE batch = ?", batch.number)
+    (last,) = _run(db, "SELECT coalesce(max(number), 0) FROM trimq_outbox").fetchone()
+    _set_state(db, "restored", last)
+    _set_state(db, "pid", new_pid)
+    return True

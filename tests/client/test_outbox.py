@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 import trimq
-from tests.client.scripted import Cluster, client_of, reply
+from tests.client.scripted import Cluster, Stored, client_of, placed, reply
 from tests.client.test_with_broker import BACKENDS, Names, run
 from trimq import blocking, outbox
 from trimq.errors import BadRequest
@@ -241,3 +241,105 @@ def test_create_commits_where_a_transaction_is_always_open(tmp_path: Path) -> No
     with closing(sqlite3.connect(path, factory=ManualCommit)) as db, closing(sqlite3.connect(path)) as other:
         outbox.create(db)
         assert outbox.pending(other) == 0
+
+
+def put_all(path: Path, topic: str, *names: str, **fields: object) -> None:
+    with closing(shop(path)) as db:
+        for name in names:
+            order(db, topic, name, **fields)
+
+
+async def relay_all(mq: trimq.Client, path: Path) -> None:
+    with anyio.fail_after(20):
+        async with outbox.open_relay(mq, path) as relay:
+            await relay.drain()
+
+
+def copy(source: Path, target: Path) -> None:
+    with closing(sqlite3.connect(source)) as old, closing(sqlite3.connect(target)) as new:
+        old.backup(new)
+
+
+@pytest.mark.parametrize("waiting", [0, 2])
+@pytest.mark.parametrize(("lost_batches", "new_rows"), [(1, 1), (1, 3), (3, 1)])
+def test_after_a_restore_every_row_is_stored_once(
+    waiting: int, lost_batches: int, new_rows: int, namesrv: str, fresh: Names, tmp_path: Path
+) -> None:
+    async def body() -> None:
+        topic, path, backup = fresh("orders"), tmp_path / "shop.db", tmp_path / "backup.db"
+        old = [f"waiting {number}" for number in range(waiting)]
+        lost = [f"lost {number}" for number in range(lost_batches)]
+        new = [f"new {number}" for number in range(new_rows)]
+        async with trimq.connect(namesrv) as mq:
+            put_all(path, topic, "first")
+            await relay_all(mq, path)
+            put_all(path, topic, *old)
+            copy(path, backup)
+            for name in lost:
+                put_all(path, topic, name)
+                await relay_all(mq, path)
+            copy(backup, path)
+            put_all(path, topic, *new)
+            await relay_all(mq, path)
+            found = [message.body.decode() for message in await stored(mq, topic)]
+            assert sorted(found) == sorted(["first", *old, *lost, *new])
+
+    run("trio", body)
+
+
+def test_a_restore_under_a_running_relay_with_several_groups(tmp_path: Path) -> None:
+    async def body() -> None:
+        path, backup = tmp_path / "shop.db", tmp_path / "backup.db"
+        cluster = Cluster({"a": 1, "b": 1, "c": 1}, topics={"t": 2})
+        old = [str(number) for number in range(10)]
+        async with client_of(cluster) as mq:
+            put_all(path, "t", "first")
+            await relay_all(mq, path)
+            put_all(path, "t", *old)
+            copy(path, backup)
+            async with outbox.open_relay(mq, path) as relay:
+                with anyio.fail_after(20):
+                    await relay.drain()
+                    copy(backup, path)
+                    await relay.drain()
+                    put_all(path, "t", "new")
+                    await relay.drain()
+        found = [body.decode() for group in cluster.groups.values() for body in group.bodies]
+        assert sorted(found) == sorted(["first", *old, "new"])
+
+    anyio.run(body, backend="trio")
+
+
+@pytest.mark.parametrize("was_sent", [False, True])
+def test_a_duplicate_response_to_an_older_relays_batch_is_checked_by_id(was_sent: bool, tmp_path: Path) -> None:
+    async def body() -> None:
+        path = tmp_path / "shop.db"
+        cluster = Cluster({"a": 1}, topics={"t": 1})
+        group, pid = cluster.groups["a"], "00000000000000ab"
+        with closing(shop(path)) as db:
+            id_ = order(db, "t", "mine")
+            with db:
+                db.execute("INSERT INTO trimq_outbox_state VALUES ('pid', ?)", (pid,))
+                db.execute("INSERT INTO trimq_outbox_batch VALUES (1, 'a', 't', 0, 0, 1)")
+                db.execute("UPDATE trimq_outbox SET batch = 1")
+        group.log.append(Stored(0, 0, b"mine", id_) if was_sent else Stored(0, 0, b"other", "other"))
+        group.tables[pid] = (1, {(0, 1): placed(0, 0)})
+        async with client_of(cluster) as mq:
+            await relay_all(mq, path)
+        assert group.bodies == ([b"mine"] if was_sent else [b"other", b"mine"])
+
+    anyio.run(body, backend="trio")
+
+
+def test_sequences_start_over_before_they_overflow(namesrv: str, fresh: Names, tmp_path: Path) -> None:
+    async def body() -> None:
+        topic, path = fresh("orders"), tmp_path / "shop.db"
+        async with trimq.connect(namesrv) as mq:
+            for number, sequence in enumerate([0, 1 << 62, (1 << 63) - 1]):
+                with closing(shop(path)) as db, db:
+                    db.execute("UPDATE trimq_outbox_state SET value = ? WHERE name LIKE 'next:%'", (str(sequence),))
+                put_all(path, topic, str(number))
+                await relay_all(mq, path)
+            assert sorted(message.body for message in await stored(mq, topic)) == [b"0", b"1", b"2"]
+
+    run("trio", body)
