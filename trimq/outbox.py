@@ -1,6 +1,7 @@
 """An outbox: messages that are sent exactly when a database transaction commits, and stored once.
 
-For SQLite and PostgreSQL; `put` takes a connection of `sqlite3`, psycopg or Django.
+For SQLite and PostgreSQL; `put` takes a connection of `sqlite3`, psycopg or Django, `put_async` one of
+psycopg, aiosqlite, asyncpg or SQLAlchemy.
 
     from trimq import outbox
 
@@ -34,15 +35,17 @@ or by an advisory lock, which does not hold up those who put messages in.
 from __future__ import annotations
 
 import hashlib
+import inspect
 import json
 import sqlite3
 import zlib
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
@@ -64,7 +67,7 @@ from trimq.wire.command import Command
 if TYPE_CHECKING:
     from trimq.client.client import Client
 
-__all__ = ["FailedRow", "Relay", "create", "failed", "forget", "open_relay", "pending", "put"]
+__all__ = ["FailedRow", "Relay", "create", "failed", "forget", "open_relay", "pending", "put", "put_async"]
 
 log = library_log(__name__)
 
@@ -116,12 +119,48 @@ _BIGINT_COLUMNS: Final = {"trimq_outbox": "batch", "trimq_outbox_batch": "first"
 """By table: the column that older versions created with 32 bits in PostgreSQL."""
 
 
+_INSERT: Final = "INSERT INTO trimq_outbox (topic, body, fields) VALUES ({}, {}, {})"
+
+
+def _driver(db: Connection) -> str | None:
+    """The package that a connection comes from, of those that need special handling."""
+    packages = (cls.__module__.partition(".")[0] for cls in type(db).__mro__)
+    return next((name for name in packages if name in ("psycopg", "aiosqlite", "asyncpg", "sqlalchemy")), None)
+
+
+def _is_async(db: Connection) -> bool:
+    return _driver(db) in ("aiosqlite", "asyncpg") or inspect.iscoroutinefunction(getattr(db, "execute", None))
+
+
+def _async_error() -> BadRequest:
+    return BadRequest(
+        "the connection is asynchronous, so the statement was not run",
+        advice="use `await outbox.put_async(db, message)`; the outbox's other functions need a synchronous connection",
+    )
+
+
+def _not_awaitable(result: T) -> T:
+    """The result of a driver's call. Raises `BadRequest` for an awaitable, whose work would never be done."""
+    if inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise _async_error()
+    return result
+
+
 def _run(db: Connection, statement: str, *values: object) -> Any:  # Any: a cursor
-    """One statement, with `?` for its values, on any of the connections."""
+    """One statement, with `?` for its values, on any of the synchronous connections."""
     if isinstance(db, sqlite3.Connection):
         return db.execute(statement, values)
-    cursor = db.cursor()
-    cursor.execute(statement.replace("?", "%s"), values)
+    if _is_async(db):
+        raise _async_error()
+    if not hasattr(db, "cursor"):
+        raise BadRequest(
+            f"{type(db).__name__} is not a database connection",
+            advice="pass a connection of sqlite3, psycopg or Django",
+        )
+    cursor = _not_awaitable(db.cursor())
+    _not_awaitable(cursor.execute(statement.replace("?", "%s"), values))
     return cursor
 
 
@@ -136,8 +175,40 @@ def create(db: Connection) -> None:
 def put(db: Connection, message: Message) -> str:
     """Write a message into the outbox, as part of the connection's transaction; returns its unique id.
 
-    Raises `BadRequest` for a message that no broker would take. `delay` and `ttl` count from now on.
+    Raises `BadRequest` for a message that no broker would take, and for an asynchronous connection (see `put_async`).
+    `delay` and `ttl` count from now on.
     """
+    fields = _encode_fields(message)
+    with _explain_sqlite_errors():
+        _run(db, _INSERT.format("?", "?", "?"), message.topic, message.body, fields)
+    return message.id
+
+
+async def put_async(db: Connection, message: Message) -> str:
+    """`put` for an asynchronous connection of psycopg, aiosqlite, asyncpg or SQLAlchemy, or SQLAlchemy's session."""
+    driver = _driver(db)
+    # asyncpg's pool has `execute` too, which runs outside the caller's transaction.
+    if driver is None or not _is_async(db) or (driver == "asyncpg" and not hasattr(db, "is_in_transaction")):
+        raise BadRequest(
+            f"{type(db).__name__} is not an asynchronous connection of psycopg, aiosqlite, asyncpg or SQLAlchemy",
+            advice="pass the connection that runs your transaction; use `outbox.put` for a synchronous one",
+        )
+    values = (message.topic, message.body, _encode_fields(message))
+    if driver == "psycopg":
+        await db.execute(_INSERT.format("%s", "%s", "%s"), values)
+    elif driver == "asyncpg":
+        await db.execute(_INSERT.format("$1", "$2", "$3"), *values)
+    elif driver == "aiosqlite":
+        with _explain_sqlite_errors():
+            await db.execute(_INSERT.format("?", "?", "?"), values)
+    else:
+        statement = import_module("sqlalchemy").text(_INSERT.format(":topic", ":body", ":fields"))
+        await db.execute(statement, dict(zip(("topic", "body", "fields"), values, strict=True)))
+    return message.id
+
+
+def _encode_fields(message: Message) -> str:
+    """Validate a message and return all but its topic and body as JSON."""
     prepare(message, COMPRESS_OVER)  # refuse here what can be refused, while the caller can still do something
     at = None if message.at is None else to_ms(message.at)
     if message.delay is not None:
@@ -154,9 +225,13 @@ def put(db: Connection, message: Message) -> str:
         "flag": message.flag,
     }
     priority = {} if message.priority is None else {"priority": message.priority}  # 0 is one
-    text = json.dumps({name: value for name, value in fields.items() if value} | priority)
+    return json.dumps({name: value for name, value in fields.items() if value} | priority)
+
+
+@contextmanager
+def _explain_sqlite_errors() -> Iterator[None]:
     try:
-        _run(db, "INSERT INTO trimq_outbox (topic, body, fields) VALUES (?, ?, ?)", message.topic, message.body, text)
+        yield
     except sqlite3.OperationalError as error:
         if "no such table" in str(error):
             advice = "call trimq.outbox.create(db) once before"
@@ -165,7 +240,6 @@ def put(db: Connection, message: Message) -> str:
         else:
             advice = "nothing was written: the database says why"
         raise BadRequest(f"the outbox cannot be written: {error}", advice=advice) from error
-    return message.id
 
 
 def _will_pass(error: sqlite3.OperationalError) -> bool:

@@ -343,3 +343,35 @@ def test_sequences_start_over_before_they_overflow(namesrv: str, fresh: Names, t
             assert sorted(message.body for message in await stored(mq, topic)) == [b"0", b"1", b"2"]
 
     run("trio", body)
+
+
+class AsyncCursor:
+    async def execute(self, statement: str, values: object) -> None:
+        raise AssertionError("nothing awaits this")
+
+
+class AsyncConnection:
+    def cursor(self) -> AsyncCursor:
+        return AsyncCursor()
+
+
+class ConnectionWithAwaitableCursor:
+    async def cursor(self) -> AsyncCursor:
+        return AsyncCursor()
+
+
+@pytest.mark.parametrize("db", [AsyncCursor(), AsyncConnection(), ConnectionWithAwaitableCursor()])
+def test_synchronous_functions_reject_an_asynchronous_connection(db: object) -> None:
+    with pytest.raises(BadRequest, match="put_async"):
+        outbox.put(db, trimq.Message(topic="t", body=b""))
+    with pytest.raises(BadRequest, match="put_async"):
+        outbox.forget(db, 1)
+    with pytest.raises(BadRequest, match="put_async"):
+        outbox.create(db)
+
+
+def test_put_async_rejects_a_synchronous_connection(tmp_path: Path) -> None:
+    with closing(shop(tmp_path / "shop.db")) as db:
+        with pytest.raises(BadRequest, match="not an asynchronous connection"):
+            anyio.run(outbox.put_async, db, trimq.Message(topic="t", body=b""))
+        assert outbox.pending(db) == 0

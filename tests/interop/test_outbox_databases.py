@@ -9,10 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.interop.environments import python_with
-from tests.interop.test_frameworks import REQUIREMENTS, ROOT, postgres  # noqa: F401  # a fixture
+from tests.interop.test_frameworks import ROOT, postgres  # noqa: F401  # a fixture
 from trimq.testing.cluster import ClusterThread
 
 pytestmark = pytest.mark.interop
+
+REQUIREMENTS = ["aiosqlite", "asyncpg", "sqlalchemy[asyncio]", "psycopg[binary]>=3.1,<4"]
 
 Program = Callable[[str], None]
 
@@ -70,4 +72,45 @@ with psycopg.connect(url) as writer:
     outbox.put(writer, message())  # DDL would wait for this transaction
     outbox.create(db)
     relay(unprivileged)
+""")
+
+
+def test_asynchronous_drivers_write_within_their_transaction(program: Program) -> None:
+    program("""
+import sqlite3, aiosqlite, asyncpg
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+async def check(connection, commit, rollback, observer=db):
+    before = outbox.pending(observer)
+    refused("put_async", outbox.put, connection, message())
+    for end in (rollback, commit):
+        await outbox.put_async(connection, message())
+        assert outbox.pending(observer) == before
+        await end()
+    assert outbox.pending(observer) == before + 1
+
+async def main():
+    async with await psycopg.AsyncConnection.connect(url) as c:
+        await check(c, c.commit, c.rollback)
+        await check(c.cursor(), c.commit, c.rollback)
+    async with asyncpg.create_pool(url, min_size=1) as pool, pool.acquire() as c:
+        await c.execute("BEGIN")
+        await check(c, lambda: c.execute("COMMIT"), lambda: c.execute("ROLLBACK; BEGIN"))
+        (error,) = await asyncio.gather(outbox.put_async(pool, message()), return_exceptions=True)
+        assert isinstance(error, BadRequest)
+    engine = create_async_engine(url.replace("postgresql:", "postgresql+asyncpg:"))
+    async with AsyncSession(engine) as session, engine.connect() as c:
+        await check(session, session.commit, session.rollback)
+        await check(c, c.commit, c.rollback)
+    await engine.dispose()
+    file = sqlite3.connect("shop.db")
+    outbox.create(file)
+    async with aiosqlite.connect("shop.db") as c:
+        await check(c, c.commit, c.rollback, file)
+        await check(await c.cursor(), c.commit, c.rollback, file)
+
+asyncio.run(main())
+relay(url)
+with blocking.connect(namesrv) as mq, mq.pull() as reader:
+    assert [each.body for each in reader.iterate("orders")] == [b"lamp"] * 5
 """)
