@@ -383,6 +383,9 @@ class Relay:
         """Batches by replica group, for taking its queues in turn."""
         self._refused_by: dict[int, set[str]] = {}
         """Of a row that a replica group does not take: which groups have said so."""
+        self._unroutable: dict[str, NoRoute] = {}
+        """Topics whose rows are skipped until `_reroute_at`, and why."""
+        self._reroute_at = 0.0
         self._wake = anyio.Event()
         self._asked = 0
         """Calls of `drain` so far."""
@@ -457,10 +460,10 @@ class Relay:
 
     async def _next(self) -> _Batch | None:
         """Choose the next rows, their queue and their numbers, and commit that choice."""
-        rows = await self._with_db(_open_rows)
-        if not rows:
+        routed = await self._routed_rows()
+        if routed is None:
             return None
-        route, rows = await self._first_routed(rows)
+        route, rows = routed
         head = rows[0].message
         queue = self._target(route, rows[0])
         self._turns[queue.group] += 1
@@ -480,24 +483,30 @@ class Relay:
             chosen.append(row)
         return await self._with_db(_assign, queue, chosen, self._new_pid())
 
-    async def _first_routed(self, rows: list[_Row]) -> tuple[Route, list[_Row]]:
-        """The rows from the first on whose topic can be written to now, and its route. Raises when there is none."""
-        problem: TrimqError | None = None
-        missing: set[str] = set()
-        for at, row in enumerate(rows):
-            topic = row.message.topic
-            if topic in missing:
-                continue
-            try:
-                route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
-            except NoRoute as error:
-                problem = problem or error
-                missing.add(topic)
-                continue
-            if route.write_queues:
-                return route, rows[at:]
-            missing.add(topic)
-        raise problem or NoRoute("no queue of these topics may be written", advice="check the permission of the topics")
+    async def _routed_rows(self) -> tuple[Route, list[_Row]] | None:
+        """The oldest rows, from the first one whose topic is writable now, and its route. None when no row waits.
+
+        Raises `NoRoute` when only rows for other topics wait.
+        """
+        if anyio.current_time() >= self._reroute_at:
+            self._unroutable.clear()
+        while rows := await self._with_db(_open_rows, list(self._unroutable)):
+            for at, row in enumerate(rows):
+                topic = row.message.topic
+                if topic in self._unroutable:
+                    continue
+                try:
+                    route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
+                    if route.write_queues:
+                        return route, rows[at:]
+                    problem = NoRoute(f"no queue of {topic!r} is writable", advice="check the topic's permission")
+                except NoRoute as error:
+                    problem = error
+                self._unroutable[topic] = problem
+                self._reroute_at = anyio.current_time() + RETRY_S
+        if self._unroutable:
+            raise next(iter(self._unroutable.values())).with_traceback(None)
+        return None
 
     def _target(self, route: Route, row: _Row) -> Queue:
         if row.message.order_key:
@@ -684,12 +693,14 @@ def _rows(cursor: Any) -> list[_Row]:
     ]
 
 
-def _open_rows(db: Connection) -> list[_Row]:
+def _open_rows(db: Connection, skipped_topics: Sequence[str]) -> list[_Row]:
+    skip = f" AND topic NOT IN ({','.join('?' * len(skipped_topics))})" if skipped_topics else ""
     return _rows(
         _run(
             db,
-            "SELECT number, topic, body, fields, alone FROM trimq_outbox"
-            " WHERE batch IS NULL AND error IS NULL ORDER BY number LIMIT ?",
+            "SELECT number, topic, body, fields, alone FROM trimq_outbox"  # noqa: S608
+            f" WHERE batch IS NULL AND error IS NULL{skip} ORDER BY number LIMIT ?",
+            *skipped_topics,
             BATCH_ROWS,
         )
     )

@@ -13,7 +13,7 @@ import pytest
 
 import trimq
 from tests.client.scripted import Cluster, Stored, client_of, placed, reply
-from tests.client.test_with_broker import BACKENDS, Names, run
+from tests.client.test_with_broker import BACKENDS, Names, run, until
 from trimq import blocking, outbox
 from trimq.errors import BadRequest
 from trimq.wire.codes import ResponseCode
@@ -375,3 +375,22 @@ def test_put_async_rejects_a_synchronous_connection(tmp_path: Path) -> None:
         with pytest.raises(BadRequest, match="not an asynchronous connection"):
             anyio.run(outbox.put_async, db, trimq.Message(topic="t", body=b""))
         assert outbox.pending(db) == 0
+
+
+def test_rows_for_an_unknown_topic_wait_without_blocking_others(tmp_path: Path, monkeypatch: Patch) -> None:
+    monkeypatch.setattr(outbox, "RETRY_S", 0.01)
+
+    async def body() -> None:
+        path = tmp_path / "shop.db"
+        cluster = Cluster({"a": 1}, topics={"t": 1, "TBW102": 0})
+        group, late = cluster.groups["a"], [str(number) for number in range(2 * outbox.BATCH_ROWS + 1)]
+        put_all(path, "late", *late)
+        put_all(path, "t", "known")
+        async with client_of(cluster) as mq, outbox.open_relay(mq, path) as relay:
+            await until(lambda: group.bodies == [b"known"])
+            cluster.topics["late"] = 1
+            with anyio.fail_after(15):
+                await relay.drain()
+        assert [body.decode() for body in group.bodies] == ["known", *late]
+
+    anyio.run(body, backend="trio")
