@@ -37,6 +37,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import json
+import re
 import sqlite3
 import zlib
 from collections import Counter
@@ -87,6 +88,9 @@ TURN: Final = 0x7472696D71
 """The advisory lock of PostgreSQL's relays: "trimq"."""
 SEQUENCE_MAX: Final = 1 << 62
 """Past this sequence, the outbox starts over with a new producer id."""
+_POSTGRES_ADDRESS: Final = re.compile(
+    r"postgres(ql)?://|(\s*\w+\s*=.*\s|\s*)(host|hostaddr|port|dbname|user|password|service)\s*=", re.DOTALL
+)
 
 Connection: TypeAlias = sqlite3.Connection | Any
 """Any: psycopg's or Django's, which are not installed everywhere."""
@@ -346,6 +350,12 @@ class _Postgres:
         except ImportError:
             raise BadRequest("an outbox in PostgreSQL needs psycopg", advice="pip install 'psycopg[binary]'") from None
 
+        try:
+            psycopg.conninfo.conninfo_to_dict(address)
+        except psycopg.ProgrammingError:
+            raise BadRequest(
+                "the PostgreSQL connection string is malformed", advice="check its keywords and quoting"
+            ) from None
         self.name = "PostgreSQL"  # the address may hold a password
         self._connect = partial(psycopg.connect, address, connect_timeout=int(LOCKED_S))
         self._lost: type[Exception] = psycopg.OperationalError
@@ -598,14 +608,26 @@ _REFUSED: Final = frozenset(
 )
 
 
+def _database(path: str | Path) -> _Sqlite | _Postgres:
+    """The database at an address. Errors do not quote the address, which may hold a password."""
+    text = str(path)
+    if isinstance(path, str) and _POSTGRES_ADDRESS.match(text):
+        return _Postgres(text)
+    if text in ("", ":memory:") or re.match(r"[\w+]+://", text):
+        raise BadRequest(
+            "the outbox's address is neither an SQLite file nor a PostgreSQL database",
+            advice="pass a file's path, 'postgresql://user@host/database' or 'host=... dbname=...'",
+        )
+    return _Sqlite(Path(path))
+
+
 @asynccontextmanager
 async def open_relay(client: Client, path: str | Path) -> AsyncIterator[Relay]:
     """Send what is in the outbox of this database, for as long as the block runs. Creates its tables if need be.
 
-    `path`: an SQLite file, or `postgresql://user@host/database`.
+    `path`: an SQLite file, or for PostgreSQL `postgresql://user@host/database` or `host=... dbname=...`.
     """
-    there = str(path).startswith(("postgresql://", "postgres://"))
-    place = _Postgres(str(path)) if there else _Sqlite(Path(path))
+    place = _database(path)
     relay = Relay(client, place)
     try:
         await relay._with_db(_create)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+import sys
 from collections.abc import Callable
 from contextlib import closing
 from datetime import timedelta
@@ -394,3 +395,28 @@ def test_rows_for_an_unknown_topic_wait_without_blocking_others(tmp_path: Path, 
         assert [body.decode() for body in group.bodies] == ["known", *late]
 
     anyio.run(body, backend="trio")
+
+
+@pytest.mark.parametrize(
+    ("address", "error"),
+    [
+        ("host=127.0.0.1 dbname=shop password=secret", "needs psycopg"),
+        ("sslmode=require dbname = shop", "needs psycopg"),
+        ("postgresql+psycopg://shop:secret@127.0.0.1/shop", "neither an SQLite file"),
+        ("sqlite:///shop.db", "neither an SQLite file"),
+        (":memory:", "neither an SQLite file"),
+    ],
+)
+def test_a_connection_string_is_not_a_file_name(address: str, error: str, tmp_path: Path, monkeypatch: Patch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setitem(sys.modules, "psycopg", None)
+
+    async def body() -> None:
+        async with client_of(Cluster({"a": 1}, topics={})) as mq:
+            with pytest.raises(BadRequest, match=error) as caught:
+                async with outbox.open_relay(mq, address):
+                    pass
+            assert "secret" not in str(caught.value)
+
+    anyio.run(body, backend="trio")
+    assert list(tmp_path.iterdir()) == []

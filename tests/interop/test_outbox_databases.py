@@ -114,3 +114,11 @@ relay(url)
 with blocking.connect(namesrv) as mq, mq.pull() as reader:
     assert [each.body for each in reader.iterate("orders")] == [b"lamp"] * 5
 """)
+
+
+def test_a_relay_takes_a_libpq_connection_string(program: Program) -> None:
+    program("""
+outbox.put(db, message())
+refused("malformed", relay, "host=127.0.0.1 colour=red")
+relay(psycopg.conninfo.make_conninfo(**psycopg.conninfo.conninfo_to_dict(url)))
+""")
