@@ -153,9 +153,11 @@ def _not_awaitable(result: T) -> T:
 
 
 def _run(db: Connection, statement: str, *values: object) -> Any:  # Any: a cursor
-    """One statement, with `?` for its values, on any of the synchronous connections."""
+    """One statement, with `?` for its values, on any of the synchronous connections. Rows come as tuples."""
     if isinstance(db, sqlite3.Connection):
-        return db.execute(statement, values)
+        cursor: Any = db.cursor()
+        cursor.row_factory = None
+        return cursor.execute(statement, values)
     if _is_async(db):
         raise _async_error()
     if not hasattr(db, "cursor"):
@@ -164,6 +166,8 @@ def _run(db: Connection, statement: str, *values: object) -> Any:  # Any: a curs
             advice="pass a connection of sqlite3, psycopg or Django",
         )
     cursor = _not_awaitable(db.cursor())
+    if _driver(cursor) == "psycopg":
+        cursor.row_factory = import_module("psycopg.rows").tuple_row
     _not_awaitable(cursor.execute(statement.replace("?", "%s"), values))
     return cursor
 

@@ -420,3 +420,12 @@ def test_a_connection_string_is_not_a_file_name(address: str, error: str, tmp_pa
 
     anyio.run(body, backend="trio")
     assert list(tmp_path.iterdir()) == []
+
+
+def test_the_connections_row_factory_is_ignored(tmp_path: Path) -> None:
+    with closing(shop(tmp_path / "shop.db")) as db:
+        db.row_factory = lambda cursor, row: dict(sqlite3.Row(cursor, row))
+        id_ = order(db, "t", "lamp")
+        assert outbox.pending(db) == 1
+        db.execute("UPDATE trimq_outbox SET error = 'rejected'")
+        assert outbox.failed(db) == [outbox.FailedRow(1, id_, "t", b"lamp", "rejected")]

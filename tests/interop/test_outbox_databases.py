@@ -122,3 +122,15 @@ outbox.put(db, message())
 refused("malformed", relay, "host=127.0.0.1 colour=red")
 relay(psycopg.conninfo.make_conninfo(**psycopg.conninfo.conninfo_to_dict(url)))
 """)
+
+
+def test_psycopgs_row_factory_is_ignored(program: Program) -> None:
+    program("""
+db.row_factory = psycopg.rows.dict_row
+outbox.create(db)
+id_ = outbox.put(db, message())
+assert outbox.pending(db) == 1
+db.execute("UPDATE trimq_outbox SET error = 'rejected'")
+assert outbox.failed(db) == [outbox.FailedRow(1, id_, "orders", b"lamp", "rejected")]
+assert db.execute("SELECT 1 AS one").fetchone() == {"one": 1}
+""")
