@@ -20,10 +20,10 @@ its producer sequence are committed to the database. A relay that starts anew re
 recognises it (docs/protocol.md, "Sends that are stored once"). Two relays on one database do no harm: they repeat each
 other's batches. At a broker that is not ours sequences mean nothing, and a crash can send a batch twice.
 
-The database may go back in time (a restored backup, a promoted standby), and its sequences with it. So each batch skips
-a number of sequences that is a hash of its message ids, and a "duplicate" response can only be about those ids. A broker
-that is ahead of the database reveals the restore: the relay then takes a new producer id and has the broker look up the
-ids of all waiting rows before it stores them.
+The database may go back in time (a restored backup, a promoted standby), and its sequences with it. So each batch
+skips a number of sequences that is a hash of its message ids, and a "duplicate" response can only be about those ids.
+A broker that is ahead of the database reveals the restore: the relay then takes a new producer id and has the broker
+look up the ids of all waiting rows before it stores them.
 
 Rows keep their order per queue: messages of one `order_key` stay in order. A row that the broker refuses for good
 (too large, topic unknown) is put aside with its error and does not hold up the others: `failed` lists them.
@@ -56,7 +56,7 @@ import anyio.to_thread
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, expiry, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, from_ms, to_ms
-from trimq.client.routes import Route, pick_by_key
+from trimq.client.routes import pick_by_key
 from trimq.client.timing import open_background
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
@@ -192,7 +192,7 @@ def put(db: Connection, message: Message) -> str:
     return message.id
 
 
-async def put_async(db: Connection, message: Message) -> str:
+async def put_async(db: Any, message: Message) -> str:  # Any: the drivers are optional
     """`put` for an asynchronous connection of psycopg, aiosqlite, asyncpg or SQLAlchemy, or SQLAlchemy's session."""
     driver = _driver(db)
     # asyncpg's pool has `execute` too, which runs outside the caller's transaction.
@@ -477,9 +477,9 @@ class Relay:
         routed = await self._routed_rows()
         if routed is None:
             return None
-        route, rows = routed
+        queues, rows = routed
         head = rows[0].message
-        queue = self._target(route, rows[0])
+        queue = self._target(queues, rows[0])
         self._turns[queue.group] += 1
         chosen = [rows[0]]
         size = len(head.body)
@@ -489,7 +489,7 @@ class Relay:
             message = row.message
             if message.topic != head.topic:
                 continue
-            if self._target(route, row) != queue if message.order_key else self._group(route, row) != queue.group:
+            if self._target(queues, row) != queue if message.order_key else self._group(queues, row) != queue.group:
                 continue
             size += len(message.body) + 256
             if size > BATCH_BYTES or row.alone or is_postponed(message) or message.priority is not None:
@@ -497,8 +497,8 @@ class Relay:
             chosen.append(row)
         return await self._with_db(_assign, queue, chosen, self._new_pid())
 
-    async def _routed_rows(self) -> tuple[Route, list[_Row]] | None:
-        """The oldest rows, from the first one whose topic is writable now, and its route. None when no row waits.
+    async def _routed_rows(self) -> tuple[tuple[Queue, ...], list[_Row]] | None:
+        """The oldest rows, from the first one whose topic is writable now, and that topic's queues; or None.
 
         Raises `NoRoute` when only rows for other topics wait.
         """
@@ -511,8 +511,8 @@ class Relay:
                     continue
                 try:
                     route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
-                    if route.write_queues:
-                        return route, rows[at:]
+                    if queues := route.write_queues:
+                        return queues, rows[at:]
                     problem = NoRoute(f"no queue of {topic!r} is writable", advice="check the topic's permission")
                 except NoRoute as error:
                     problem = error
@@ -522,16 +522,15 @@ class Relay:
             raise next(iter(self._unroutable.values())).with_traceback(None)
         return None
 
-    def _target(self, route: Route, row: _Row) -> Queue:
+    def _target(self, queues: tuple[Queue, ...], row: _Row) -> Queue:
         if row.message.order_key:
-            return pick_by_key(route.write_queues, row.message.order_key)
-        group = self._group(route, row)
-        queues = [queue for queue in route.write_queues if queue.group == group]
-        return queues[self._turns[group] % len(queues)]
+            return pick_by_key(queues, row.message.order_key)
+        group = self._group(queues, row)
+        own = [queue for queue in queues if queue.group == group]
+        return own[self._turns[group] % len(own)]
 
-    def _group(self, route: Route, row: _Row) -> str:
+    def _group(self, queues: Sequence[Queue], row: _Row) -> str:
         """The replica group for a row without an order key: the same after a restore, so that it finds the id."""
-        queues: Sequence[Queue] = route.write_queues
         if refused_by := self._refused_by.get(row.number):
             queues = [queue for queue in queues if queue.group not in refused_by] or queues
         return queues[zlib.crc32(row.message.id.encode()) % len(queues)].group
@@ -541,7 +540,7 @@ class Relay:
         refused_by = self._refused_by.setdefault(row.number, set())
         refused_by.add(refused.group)
         route = await self._instance.routes.refresh(refused.topic)
-        if route is not None and route.write_queues and self._target(route, row).group not in refused_by:
+        if route is not None and route.write_queues and self._target(route.write_queues, row).group not in refused_by:
             return True
         del self._refused_by[row.number]
         return False
