@@ -81,3 +81,10 @@ def test_a_file_that_should_be_empty_is_checked_too(file: Path, tmp_path: Path) 
     path.parent.mkdir()
     path.write_bytes(chunk(RECORDS))
     assert "has 3 messages of 0" in run("backup", tmp_path, "--check", status=1).stderr
+
+
+def test_text_from_the_manifest_is_escaped(file: Path, tmp_path: Path) -> None:
+    path = tmp_path / "backup.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"begun": "1\x1b]0;title\x07\nforged"}))
+    (line,) = run("backup", tmp_path, "--check").stdout.splitlines()
+    assert line.isprintable()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, progress, read_properties, run_async
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, progress, read_properties, run_async
 from trimq.errors import TrimqError
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def backup(folder: Path, namesrv: str, topics: tuple[str, ...], only_check: bool
         if as_json:
             print_json({**asdict(saved), "seconds": round(seconds, 2)})
         else:
-            click.echo(
+            echo(
                 f"{saved.messages:,} messages of {saved.topics} topics at {', '.join(saved.brokers)},"
                 f" {saved.delayed:,} delayed ones, and where {saved.groups} consumer groups stood"
                 f" at {saved.begun}, are whole: {saved.bytes / 1e6:,.1f} MB, {seconds:.1f} s"
@@ -124,7 +124,7 @@ async def _restore(
         print_json({**asdict(done), "seconds": round(seconds, 2)})
         return
     before = f" ({done.before:,} were there)" if done.before else ""
-    click.echo(
+    echo(
         f"{done.messages:,} messages{before} of {done.topics} topics, {done.delayed:,} delayed ones,"
         f" and {max(0, done.groups - len(done.ahead))} consumer groups where they stood: {seconds:.1f} s"
     )
@@ -181,9 +181,9 @@ async def _mirror(
     from trimq.backup.mirror import Mirror, Mirrored
 
     def tell(now: Mirrored) -> None:
-        click.echo(f"{now.copied:,} messages copied, {now.behind:,} to come, {now.groups} consumer groups", err=True)
+        echo(f"{now.copied:,} messages copied, {now.behind:,} to come, {now.groups} consumer groups", err=True)
         if now.trouble:
-            click.echo(f"waiting for the source: {now.trouble}", err=True)
+            echo(f"waiting for the source: {now.trouble}", err=True)
 
     async with trimq.connect(source) as old, trimq.connect(namesrv) as new:
         await _name_schedules("not copied", old, topics)
@@ -191,13 +191,11 @@ async def _mirror(
     if as_json:
         print_json(asdict(done))
     else:
-        click.echo(
-            f"{done.copied:,} messages copied, and {done.groups} consumer groups stand where they stood: switch now"
-        )
+        echo(f"{done.copied:,} messages copied, and {done.groups} consumer groups stand where they stood: switch now")
     _report_ahead(done.ahead)
     _left_out("not copied", done.waiting, done.undecided, topics)
     if done.waiting or done.undecided:
-        click.echo("keep the source running: the same command copies them once they are in their topics", err=True)
+        echo("keep the source running: the same command copies them once they are in their topics", err=True)
     if done.expired:
         fail(f"{done.expired:,} messages expired at the source before they were copied")
 
@@ -205,18 +203,18 @@ async def _mirror(
 async def _name_schedules(what: str, mq: Client, topics: tuple[str, ...]) -> None:
     with suppress(TrimqError):  # Apache's brokers have none; other trouble shows when the messages are read
         if count := sum(not topics or each.topic in topics for each in await mq.admin.schedules()):
-            click.echo(f"{what}: {count:,} schedules of repeating messages (trimq admin schedule list)", err=True)
+            echo(f"{what}: {count:,} schedules of repeating messages (trimq admin schedule list)", err=True)
 
 
 def _report_ahead(groups: list[str]) -> None:
     if groups:
-        click.echo(f"kept the higher offsets of {', '.join(groups)}: --rewind moves them back", err=True)
+        echo(f"kept the higher offsets of {', '.join(groups)}: --rewind moves them back", err=True)
 
 
 def _left_out(what: str, waiting: int, undecided: int, topics: tuple[str, ...]) -> None:
     if waiting:
-        click.echo(f"{what}: {waiting:,} messages that wait for their time", err=True)
+        echo(f"{what}: {waiting:,} messages that wait for their time", err=True)
     if undecided:
-        click.echo(f"{what}: up to {undecided:,} messages of undecided transactions", err=True)
+        echo(f"{what}: up to {undecided:,} messages of undecided transactions", err=True)
     if topics:
-        click.echo(f"{what}: retries and dead letters, unless -t names %RETRY%GROUP and %DLQ%GROUP", err=True)
+        echo(f"{what}: retries and dead letters, unless -t names %RETRY%GROUP and %DLQ%GROUP", err=True)
