@@ -306,3 +306,18 @@ def test_a_dead_letter_keeps_its_origin(old: str, new: str, fresh: Names, tmp_pa
     run("restore", tmp_path, "-n", new)
     (message,) = trio.run(everything, new, topic, [])[0]
     assert origin.items() <= message[5].items()
+
+
+def test_every_command_names_what_it_leaves_out(old: str, new: str, fresh: Names, tmp_path: Path) -> None:
+    saved, mirrored = fresh("t"), fresh("m")
+    for topic in (saved, mirrored):
+        run("send", topic, "x", "-n", old)
+    for command in (
+        ("backup", tmp_path / "b", "-n", old, "-t", saved),
+        ("backup", tmp_path / "b", "--check"),
+        ("restore", tmp_path / "b", "-n", new),
+        ("mirror", tmp_path / "m", "--from", old, "-n", new, "-t", mirrored, "--until-quiet", "1"),
+    ):
+        result = run(*command, "--json")
+        assert json.loads(result.stdout)["left_out"] == ["accounts", "schedules", "cuts"]
+        assert ": accounts, schedules, cuts" in result.stderr

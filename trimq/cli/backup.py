@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 __all__ = ["backup", "mirror", "restore"]
 
+_NEVER_COPIED = ("accounts", "schedules", "cuts")
+
 _folder: Callable[[Any], Any] = click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
 _topics: Callable[[Any], Any] = click.option(
     "-t", "--topic", "topics", multiple=True, help="Only this one. Repeatable."
@@ -41,6 +43,7 @@ def backup(folder: Path, namesrv: str, topics: tuple[str, ...], only_check: bool
     """Save messages, topics, consumer groups and their offsets of a running cluster to FOLDER.
 
     What there is when it begins is saved, and then read once more. After an interruption the same command goes on.
+    Accounts, schedules and cuts are not saved.
     """
 
     async def run() -> None:
@@ -65,7 +68,7 @@ def backup(folder: Path, namesrv: str, topics: tuple[str, ...], only_check: bool
             saved = await trio.to_thread.run_sync(save.check, folder, moved)
         seconds = trio.current_time() - begun
         if as_json:
-            print_json({**asdict(saved), "seconds": round(seconds, 2)})
+            print_json({**asdict(saved), "left_out": _NEVER_COPIED, "seconds": round(seconds, 2)})
         else:
             echo(
                 f"{saved.messages:,} messages of {saved.topics} topics at {', '.join(saved.brokers)},"
@@ -121,7 +124,7 @@ async def _restore(
     _report_ahead(done.ahead)
     _left_out("not restored", done.waiting, done.undecided, topics)
     if as_json:
-        print_json({**asdict(done), "seconds": round(seconds, 2)})
+        print_json({**asdict(done), "left_out": _NEVER_COPIED, "seconds": round(seconds, 2)})
         return
     before = f" ({done.before:,} were there)" if done.before else ""
     echo(
@@ -189,7 +192,7 @@ async def _mirror(
         await _name_schedules("not copied", old, topics)
         done = await Mirror(old, new, file, topics, brokers, rewind=rewind).run(tell, quiet_s)
     if as_json:
-        print_json(asdict(done))
+        print_json({**asdict(done), "left_out": _NEVER_COPIED})
     else:
         echo(f"{done.copied:,} messages copied, and {done.groups} consumer groups stand where they stood: switch now")
     _report_ahead(done.ahead)
@@ -212,6 +215,7 @@ def _report_ahead(groups: list[str]) -> None:
 
 
 def _left_out(what: str, waiting: int, undecided: int, topics: tuple[str, ...]) -> None:
+    echo(f"{what}: {', '.join(_NEVER_COPIED)} (create them again at the destination)", err=True)
     if waiting:
         echo(f"{what}: {waiting:,} messages that wait for their time", err=True)
     if undecided:
