@@ -20,6 +20,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import stat
 import sys
 import threading
 from array import array
@@ -524,9 +525,10 @@ def _make_private_dir(path: Path) -> None:
 
 
 def _restrict(target: int | Path, mode: int) -> None:
-    """Tighten the mode of a file or directory that an older version created."""
+    """Tighten the mode of a file or directory that an older version created. A link may lead to a device."""
     with suppress(OSError):  # another user owns it, or the file system has no modes
-        if os.stat(target).st_mode & 0o077:
+        found = os.stat(target).st_mode
+        if found & 0o077 and (stat.S_ISREG(found) or stat.S_ISDIR(found)):
             os.chmod(target, mode)
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import trimq.blocking
+from broker.store.fs import open_file_system
 from trimq.standalone import BrokerThread
 
 
@@ -40,3 +41,15 @@ def test_the_store_of_an_older_version_becomes_private(tmp_path: Path) -> None:
     run_broker(tmp_path)
     assert not [each.name for each in store.iterdir() if each.is_dir() and each.stat().st_mode & 0o077]
     assert not [each.name for each in (store / "commitlog").iterdir() if each.stat().st_mode & 0o077]
+
+
+@pytest.mark.trio
+async def test_a_special_file_that_the_store_links_to_keeps_its_mode(tmp_path: Path) -> None:
+    shared = tmp_path / "shared"
+    os.mkfifo(shared)
+    shared.chmod(0o666)
+    (tmp_path / "store").mkdir()
+    (tmp_path / "store" / "link").symlink_to(shared)
+    async with open_file_system(str(tmp_path / "store")) as fs:
+        await (await fs.open("link")).aclose()
+    assert shared.stat().st_mode & 0o777 == 0o666
