@@ -79,7 +79,7 @@ _UNIQUE_ID: Final = re.compile(rb"UNIQ_KEY(?:\x01|\\u0001)([\w-]{1,128})")
 K = TypeVar("K")
 
 SendId = tuple[bytes, int]
-"""Born host and born time: known on the connection and in the stored records. Requests of one millisecond share them."""
+"""Born host and born time: known on the connection and in stored records. Requests of one millisecond share them."""
 
 
 def id_hashes(data: bytes) -> list[int]:

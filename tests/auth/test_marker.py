@@ -14,21 +14,25 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from broker.features.logical_queues import Courier
 from broker.replica import Replica
 from tests.auth.test_access import make, policy, with_accounts
 from tests.auth.test_client_requests import HALF, join_producers, reply
 from tests.auth.test_rights import RIGHTS
 from tests.broker.pop_user import PopUser
 from tests.broker.support import User, open_user
+from tests.broker.test_logical_queues import A, B, Site, run
 from tests.grpc.clients import consumer_of
+from trimq import Message
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import Clients
 from trimq.message.ids import parse_offset_message_id
+from trimq.message.names import TRANSIT_TOPIC
+from trimq.remoting.client import open_remoting_client
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.codes import ResponseCode
 from trimq.wire.signature import Credentials
 
-pytestmark = pytest.mark.trio
 MARKER = "m4rk3r"
 LOOKUP = "known-key"
 """A key and unique id that the restricted account knows."""
@@ -133,6 +137,7 @@ def grpc_requests(topic: str, group: str, position: int) -> dict[str, Any]:
     }
 
 
+@pytest.mark.trio
 @pytest.mark.parametrize(
     "policies",
     [
@@ -196,3 +201,42 @@ async def test_a_restricted_account_never_receives_the_marker(
         readers |= {Code.QUERY_MESSAGE, Code.VIEW_MESSAGE_BY_ID, Code.LIST_TIMERS}
         for code in sorted(readers, reverse=True):
             assert await leaking(admin, [code], ["pay"], positions[:1]) == {code}
+
+
+def test_logical_queues_and_messages_in_transit_are_as_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replica groups pass such requests on under their own account, and ask each other for single pieces."""
+    readers = (Code.PULL_MESSAGE, Code.LITE_PULL_MESSAGE, Code.QUERY_MESSAGE, Code.VIEW_MESSAGE_BY_ID)
+    between_groups = ({}, {"lo": "false", "generation": "0"}, {"hops": "1", "origin": "10.0.0.1:1"})
+
+    async def test(site: Site) -> None:
+        async with site.mq.producer() as producer:
+            marked = {"topic": "T", "body": MARKER.encode(), "keys": [LOOKUP]}
+            receipt = await producer.send(Message(**marked))
+            await producer.send(Message(**marked, delay_level=1))
+        await site.place(B)
+        await trio.sleep(1)
+        position, leaders = parse_offset_message_id(receipt.offset_id)[1], await site.session.leaders()
+        admins = [User(site.mq.instance.remoting, leaders[group]) for group in (A, B)]
+        async with open_remoting_client(site.sim.clients(), credentials=SPY) as client:
+            spies = [User(client, admin.address) for admin in admins]
+            for admin, spy in zip(admins, spies, strict=True):
+                await make(admin, SPY, *OWN)
+                await admin.send("sales", b"harmless")
+                assert (await spy.heartbeat("c", "shop", {"sales": "*"})).code == 0
+            codes, topics = (*readers, Code.CONSUMER_SEND_MSG_BACK), ("T", TRANSIT_TOPIC, "sales")
+            for spy, code, topic, more in itertools.product(
+                spies, codes, topics, between_groups
+            ):
+                fields, body = request(topic, "shop", position)
+                answer = await spy.ask(code, fields | more | {"originMsgId": receipt.id}, body)
+                assert MARKER not in f"{answer.ext} {answer.remark} {bytes(answer.body)!r}", (code, topic, more)
+            for spy in spies:
+                assert not await leaking(spy, readers[:1], ["%DLQ%shop"], [position])
+        for topic in ("T", TRANSIT_TOPIC):
+            assert await leaking(admins[0], readers[:1], [topic], [position])
+
+    async def stays_in_transit(_: Courier) -> None:
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(Courier, "run_term", stays_in_transit)
+    run(test, account=Credentials("inner", "s3cret-of-inner"))
