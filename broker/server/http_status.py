@@ -182,6 +182,9 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
         return 200, "text/plain; version=0.0.4", "".join(pieces).encode()
 
     async def metrics(_: Query) -> tuple[int, str, bytes]:
+        # Prometheus sees no increase in a series that first appears with the value 1.
+        for topic, group in parts.counters.by_topic.get("get_messages", ()):
+            parts.counters.add("dead_letters", 0, topic, group)
         families = [
             *counted(parts.counters),
             *_of_replica(parts),

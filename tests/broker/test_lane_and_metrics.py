@@ -151,3 +151,13 @@ async def test_disk_commits_and_batches_are_measured_entry_by_entry(autojump_clo
         assert grown["trimq_commit_seconds_count"] == grown["trimq_batch_messages_count"] == 3
         assert grown["trimq_disk_write_seconds_count"] >= 3
         assert grown["trimq_loop_late_seconds_count"] > 0
+
+
+@pytest.mark.trio
+async def test_the_dead_letter_series_of_a_consumer_group_starts_at_zero(autojump_clock: MockClock) -> None:
+    async with open_local() as (replica, user, _):
+        await user.send("T", b"x")
+        await user.pull("T", 0, 0)
+        _, _, page = await make_pages(replica.parts)["/metrics"]({})
+    lines = [line for line in page.decode().splitlines() if line.startswith("rocketmq_send_to_dlq")]
+    assert [line.split()[-1] for line in lines if "consumer_group=" in line] == ["0"]
