@@ -112,7 +112,8 @@ log = logging.getLogger(__name__)
 RECORD_BYTES: Final = 88 + 24 + 4
 """A record beside topic, body and properties, with IPv6 hosts."""
 _TOLD_GROUPS_MAX: Final = 4096
-_QUERY_ROUNDS_MAX: Final = 3
+_QUERY_ROUNDS_MAX: Final = 32
+_QUERY_WAIT_MAX_MS: Final = 2_000
 """While a send waits for receipts, another attempt may be stored, whose receipt is then needed too."""
 _V4_BYTES: Final = 8
 """A host with an IPv4 address, as records store it."""
@@ -270,7 +271,8 @@ class Sends:
             return
         queries = dict.fromkeys(resend.queries) if resend is not None and same_ids else {}
         resume = partial(self._got_receipts, term, send, keys, known, arrived_ms, reports)
-        if queries and len(reports) < _QUERY_ROUNDS_MAX and source.fetch(queries, resume):
+        may_wait = len(reports) < _QUERY_ROUNDS_MAX and now_ms - arrived_ms < _QUERY_WAIT_MAX_MS
+        if queries and may_wait and source.fetch(queries, resume):
             return
         self._put_all(term, head, elements, answer, keys, places)
         if answer is not None:

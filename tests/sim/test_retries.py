@@ -276,3 +276,16 @@ def test_a_missed_response_does_not_count_for_another_message_of_the_same_millis
         assert await group.stored() == {"ACKNOWLEDGED": 2, "MISSED": 1}
 
     run(scenario)
+
+
+def test_many_attempts_that_wait_for_each_others_receipts_are_stored_once() -> None:
+    async def scenario(group: Group) -> None:
+        connections = [await group.connect(group.follower) for _ in range(8)]
+        group.sim.net.slow[group.follower.ip, group.leader.ip] = 0.1
+        for connection in connections:
+            await connection.start(TOPIC, "M")
+            await connection.close()
+            await trio.sleep(0.01)
+        assert await group.stored() == {"M": 1}
+
+    run(scenario)
