@@ -224,9 +224,7 @@ def test_logical_queues_and_messages_in_transit_are_as_closed(monkeypatch: pytes
                 await admin.send("sales", b"harmless")
                 assert (await spy.heartbeat("c", "shop", {"sales": "*"})).code == 0
             codes, topics = (*readers, Code.CONSUMER_SEND_MSG_BACK), ("T", TRANSIT_TOPIC, "sales")
-            for spy, code, topic, more in itertools.product(
-                spies, codes, topics, between_groups
-            ):
+            for spy, code, topic, more in itertools.product(spies, codes, topics, between_groups):
                 fields, body = request(topic, "shop", position)
                 answer = await spy.ask(code, fields | more | {"originMsgId": receipt.id}, body)
                 assert MARKER not in f"{answer.ext} {answer.remark} {bytes(answer.body)!r}", (code, topic, more)
