@@ -253,6 +253,9 @@ class Homes(Feature):
                     code = ResponseCode.SYSTEM_ERROR
                 break
             else:
+                if answer.code == ResponseCode.NO_PERMISSION and self._access.on and not self._config.inner_account:
+                    needed = "with accounts, all brokers need the same innerClientAuthenticationCredentials"
+                    raise Refused(answer.code, f"{group} refuses {self._config.broker_name}: {needed}")
                 # Our clients would take that group's leader for this one's.
                 return replace(answer, ext={k: v for k, v in answer.ext.items() if not k.startswith("leader")})
         raise Refused(code, f"a part of {topic} is in {group}, which cannot be asked: {why}")
