@@ -66,9 +66,10 @@ def dead_letter(record: Record, group: str, topic: bytes, reason: str = "") -> P
     """A copy for the dead-letter topic of `group`. `topic` is where the message was sent."""
     message = next_attempt(record)
     message.topic = names.dlq_topic(group).encode()
-    notes = origin_of(record, topic)
+    notes = {b"RETRY_TOPIC": topic}  # in the order of their importance, should there be no room for all
     if reason:
         notes[properties.DLQ_REASON.encode()] = reason.replace("\x02", " ").encode(errors="replace")
+    notes |= origin_of(record, topic)
     raw = properties.without(record.properties, *properties.PLACE, *properties.DELAYS, b"POP_CK")
     if len(properties.updated(raw, notes)) > properties.MAX_BYTES:
         raw = properties.without(raw, *properties.STAMPS, b"WAIT")

@@ -19,7 +19,7 @@ from broker.replication.base import Outcome, ReplicatorError
 from trimq.message import names, properties
 from trimq.message.record import Record
 
-__all__ = ["Copier", "Copy"]
+__all__ = ["Copier", "Copy", "log_quarantined"]
 
 log = logging.getLogger(__name__)
 
@@ -99,13 +99,9 @@ class Copier(Feature):
         stored = [*messages, *letters]
         self._intake.put_batch(stored, ops=[*self._missing_topics(stored), *ops], settled=settled)
         for copy, topic, reason in reports:
-            name = topic.decode(errors="replace")
             self._counters.quarantined_messages += 1
-            self._counters.add("dead_letters", 1, name, copy.group)
-            log.error(
-                "a message cannot be processed and is now a dead letter",
-                extra={"group": copy.group, "topic": name, "position": copy.record.position, "error": reason},
-            )
+            self._counters.add("dead_letters", 1, topic.decode(errors="replace"), copy.group)
+            log_quarantined(copy.record, copy.group, topic, reason)
 
     def _missing_topics(self, messages: Sequence[PutMessage]) -> list[Op]:
         """The ops that create the retry and dead-letter topics of these messages."""
@@ -117,6 +113,14 @@ class Copier(Feature):
     def _reason(self, error: Exception) -> str:
         text = error.remark if isinstance(error, Refused) else f"{type(error).__name__}: {error}"
         return f"{self._task}: {text}"[:REASON_MAX]
+
+
+def log_quarantined(record: Record, group: str, topic: bytes, reason: str) -> None:
+    """Log the cause, for which the dead letter itself may have no room."""
+    log.error(
+        "a message cannot be processed and is now a dead letter",
+        extra={"group": group, "topic": topic.decode(errors="replace"), "position": record.position, "error": reason},
+    )
 
 
 def _destination(copy: Copy) -> bytes:

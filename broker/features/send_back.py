@@ -13,6 +13,7 @@ from broker.auth.accounts import SUB
 from broker.features.copies import dead_letter, next_attempt, origin_of, origin_topic
 from broker.features.delay import delayed
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.quarantine import log_quarantined
 from broker.features.send import MAX_RECONSUME_VERSION
 from broker.features.statistics import Statistics
 from broker.log.requests import PutMessage
@@ -125,7 +126,9 @@ class SendBackProcessor(Feature):
         level = min(level, len(self._config.delay_levels_ms))
         try:
             delayed(message, level, self._rng.randrange(max(1, min(queues, info.write_queues))))
-        except Refused as error:
+        except Refused:
+            reason = "retry: the properties are too long"
             self._counters.quarantined_messages += 1
-            return self._dead_letter(record, topic, header.group, f"retry: {error.remark}")
+            log_quarantined(record, header.group, topic, reason)
+            return self._dead_letter(record, topic, header.group, reason)
         return message

@@ -17,7 +17,7 @@ from tests.broker.cluster import open_cluster
 from tests.broker.pop_user import PopUser
 from tests.broker.support import drained, messages, open_local, open_user
 from tests.broker.test_logical_queues import B, Site, run
-from trimq import Message
+from trimq import Message, Retry, Start
 from trimq.message.names import QUARANTINE_GROUP, dlq_topic
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.send import SendBackHeader
@@ -212,3 +212,24 @@ async def test_a_forwarded_request_that_fails_leaves_the_leader_running(monkeypa
             assert (await user.send("T", b"poison")).remark == "ValueError: planted"
             assert (await user.send("T", b"x")).code == 0
         assert replica.ready
+
+
+@pytest.mark.parametrize("size", [32_600, 32_690, 32_711])
+def test_a_dead_letter_with_full_properties_is_logged_and_can_be_redriven(size, caplog):
+    async def test(site: Site):
+        await site.mq.admin.create_topic("plain", queues=1)
+        await site.mq.send("plain", "x", properties={"p": "v" * size})
+        async with site.mq.subscribe("plain", group="g", start=Start.FIRST) as consumer:
+            async with await anext(consumer):
+                raise Retry
+            await trio.sleep(1)
+            async with site.mq.admin.dead_letters("g") as letters:
+                (letter,) = [each async for each in letters.read()]
+                if letter.topic != "plain":
+                    assert [done.ok async for done in letters.redrive(to="topic")] == [False]
+                assert [done.error async for done in letters.redrive()] == [None]
+            async with await anext(consumer) as again:
+                assert len(again.properties["p"]) == size
+
+    run(test)
+    assert "is now a dead letter" in caplog.text

@@ -16,7 +16,7 @@ They are sent a few at once, more and more while it goes on; of the last few an 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Literal
@@ -173,18 +173,23 @@ class DeadLetters:
         _put(properties, "TAGS", sent.tag)
         _put(properties, "KEYS", " ".join(sent.keys))
         topic, queue = letter.topic, None
+        has_origin = letter.topic != self._topic
         if to == "group":
             topic, queue = retry_topic(self.group), Queue(retry_topic(self.group), letter.queue.group, 0)
-            properties["RETRY_TOPIC"] = letter.topic
+            _put(properties, "RETRY_TOPIC", letter.topic if has_origin else None)
+        elif not has_origin:
+            advice = "redrive it to its group, or send it again with trimq send"
+            return BadRequest("the dead letter does not name the topic that it came from", advice=advice)
         message = Message(topic=topic, body=sent.body, flag=sent.flag)
         if sent.body == letter.body:
             message = replace(message, id=letter.id)
         properties["UNIQ_KEY"] = message.id
-        properties.setdefault("ORIGIN_MESSAGE_ID", letter.id)
+        with suppress(BadRequest):
+            return message, prepare_stored({"ORIGIN_MESSAGE_ID": letter.id} | properties), queue
         try:
             return message, prepare_stored(properties), queue
         except BadRequest as error:
-            return error
+            return BadRequest(f"{error.message}; trimq admin dlq edit --set NAME= removes a property")
 
     async def _queues(self) -> Sequence[Queue]:
         try:
