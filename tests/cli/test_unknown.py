@@ -267,7 +267,8 @@ async def test_an_account_is_disabled_wherever_possible_but_gets_no_secret_that_
         await site.add_accounts()
         await site.lose_group()
         for line in ("account add new", "account rotate idle", "account disable idle"):
-            assert (await site.run(line)).exit_code == 1
+            result = await site.run(line)
+            assert (result.exit_code, "NOT in broker-a" in result.output) == (1, "disable" in line)
         await site.succeed("admin group remove -g broker-a --force --yes")
         accounts = json.loads(await site.succeed("account list --json"))
         assert [(row["account"], row["kind"], row["secrets"]) for row in accounts] == [

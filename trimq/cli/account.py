@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import click
 
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async
+from trimq.errors import TrimqError
 
 if TYPE_CHECKING:
     from trimq.cli.admin.session import Session
@@ -73,8 +74,16 @@ async def _everywhere(
 
     async with open_session(namesrv) as session:
         leaders = await session.leaders()
+        done: list[str] = []
         for group in sorted(leaders, key=lambda name: (leaders[name] == name) != new_secret):
-            await work(session, leaders[group])
+            try:
+                await work(session, leaders[group])
+            except TrimqError:
+                if done:
+                    left = ", ".join(sorted(leaders.keys() - done))
+                    echo(f"done in {', '.join(done)}, but NOT in {left}: run this command again", err=True)
+                raise
+            done.append(group)
 
 
 def new_secret() -> str:
