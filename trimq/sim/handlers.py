@@ -138,6 +138,7 @@ class Delivery:
                     await self._news.wait()
                     if self._given_up is not None:
                         raise self._given_up
+                await trio.sleep(1)  # messages whose offsets a dead worker did not commit are redelivered
                 nursery.cancel_scope.cancel()
 
     async def _handle(self, die: Callable[[], None], message: Received) -> None:
