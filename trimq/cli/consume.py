@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import signal
 import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING
@@ -114,6 +118,7 @@ async def _consume(
     left = math.inf if count is None else count
     with (
         progress("messages", shown=not sys.stdout.isatty()) as moved,
+        _cancel_on_signal() if group else nullcontext(),
         trio.move_on_after(math.inf if seconds is None else seconds),
     ):
         async with trimq.connect(namesrv) as mq:
@@ -139,6 +144,39 @@ async def _consume(
                             break
     if down and not follow and left > 0:
         raise group_is_down(*down)
+
+
+@contextmanager
+def _cancel_on_signal() -> Iterator[None]:
+    """Cancel the block on SIGTERM or SIGINT, so that offsets are committed, then let the signal take its usual effect.
+
+    A second signal acts at once. Trio's signal receiver could not do that while a full pipe blocks the event loop.
+    """
+    import trio
+
+    scope, token = trio.CancelScope(), trio.lowlevel.current_trio_token()
+    numbers = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
+    previous = {number: handler for number in numbers if (handler := signal.getsignal(number)) != signal.SIG_IGN}
+    received: list[int] = []
+
+    def restore() -> None:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+    def on_signal(number: int, _frame: object) -> None:
+        restore()
+        received.append(number)
+        token.run_sync_soon(scope.cancel)
+
+    for number in previous:
+        signal.signal(number, on_signal)
+    try:
+        with scope:
+            yield
+    finally:
+        restore()
+    if received:
+        signal.raise_signal(received[0])
 
 
 def _position(text: str | None) -> trimq.Start | datetime:

@@ -487,6 +487,9 @@ async def open_instance(
     """The shared part of one client with its background tasks (heartbeats, routes), for the length of the block.
 
     `page`: the address page from which `namesrv` came and that is looked at again.
+
+    Connections and tasks are shielded from the caller's cancellation and end only when the block has been left, so
+    consumers inside it can still commit while they unwind.
     """
     instance: Instance | None = None
 
@@ -495,16 +498,32 @@ async def open_instance(
 
     # Routes and leader hints hold plain addresses: a client that came by WebSocket goes on by WebSocket.
     gateways = namesrv[0].startswith(SCHEMES)
-    async with (
-        open_remoting_client(
-            network, on_request=on_request, through_gateways=gateways, credentials=credentials, tls=tls
-        ) as remoting,
-        open_background() as tasks,
-    ):
-        instance = Instance(namesrv, remoting, clock, rng, tasks, client_id, default_timeout)
-        tasks.start_soon(instance._keep_beating)
-        if page:
-            tasks.start_soon(_follow_page, page, network, instance.namesrv)
-        tasks.start_soon(instance.routes.run)
-        tasks.start_soon(instance.links.run)
-        yield instance
+    shield = anyio.CancelScope(shield=True)
+    ready = anyio.Event()
+
+    async def host() -> None:
+        nonlocal instance
+        with shield:
+            async with (
+                open_remoting_client(
+                    network, on_request=on_request, through_gateways=gateways, credentials=credentials, tls=tls
+                ) as remoting,
+                anyio.create_task_group() as tasks,
+            ):
+                instance = Instance(namesrv, remoting, clock, rng, tasks, client_id, default_timeout)
+                tasks.start_soon(instance._keep_beating)
+                if page:
+                    tasks.start_soon(_follow_page, page, network, instance.namesrv)
+                tasks.start_soon(instance.routes.run)
+                tasks.start_soon(instance.links.run)
+                ready.set()
+                await anyio.sleep_forever()
+
+    async with open_background() as background:
+        background.start_soon(host)
+        try:
+            await ready.wait()
+            assert instance is not None
+            yield instance
+        finally:
+            shield.cancel()

@@ -93,10 +93,10 @@ class InProcess(Generic[K, V]):
         return bool(self.held) or self._quiet.is_set()
 
     async def let_end(self) -> None:
-        """Wait a little for them."""
+        """Wait a little for them, even when cancelled: one may be in a thread, or sending its acknowledgement."""
         if self.held:
             self._quiet = anyio.Event()
-            with anyio.move_on_after(CLOSE_GRACE_S):
+            with anyio.move_on_after(CLOSE_GRACE_S, shield=True):
                 await self._quiet.wait()
 
 

@@ -26,9 +26,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 
 import anyio
 import anyio.abc
@@ -59,6 +60,8 @@ log = library_log(__name__)
 RETRY_S = (10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200)
 """Waits between attempts: RocketMQ's delay levels from 3 on."""
 ORDERED_RETRY_S = 1.0
+ACK_GRACE_S = 3.0
+"""The longest that an acknowledgement delays its caller's cancellation."""
 EARLY = 0.95
 """Of the invisible time: the broker begins to count before its answer arrives here."""
 
@@ -127,7 +130,7 @@ class Out:
     async def acknowledge(self, message: Received) -> bool:
         if self.done:
             return True
-        if await self._all.api.ack(self._group, self._topic, self._handle):
+        if await self._ack():
             self.done = True
         else:
             log.warning(
@@ -137,6 +140,25 @@ class Out:
         if self.batch:
             self._all.offered.offer([self.batch.popleft()])
         return self.done
+
+    async def _ack(self) -> bool:
+        """The work is done, so the request gets `ACK_GRACE_S` even if the caller is cancelled or about to be."""
+        send = partial(self._all.api.ack, self._group, self._topic, self._handle)
+        grace_ends = anyio.current_time() + ACK_GRACE_S
+        if anyio.current_effective_deadline() < grace_ends:
+            try:
+                with anyio.CancelScope(deadline=grace_ends, shield=True):
+                    return await send()
+                raise Disconnected(f"no response to an acknowledgement from {self._group}")
+            except TrimqError:
+                await anyio.lowlevel.checkpoint_if_cancelled()
+                raise
+        try:
+            return await send()
+        except anyio.get_cancelled_exc_class():
+            with anyio.move_on_after(ACK_GRACE_S, shield=True), suppress(TrimqError):
+                self.done = await send()
+            raise
 
     async def extend(self, message: Received, by: timedelta) -> None:
         await self._extend(by.total_seconds())

@@ -334,6 +334,10 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
                 consumer._delivery.warn_unacknowledged()
                 consumer.stop()
                 await consumer._delivery.in_process.let_end()
+            except anyio.get_cancelled_exc_class():
+                consumer.stop()
+                await consumer._delivery.in_process.let_end()
+                raise
             finally:
                 consumer.stop()
                 await assignment.leave()
