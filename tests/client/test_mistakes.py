@@ -93,18 +93,17 @@ async def test_one_client_twice_in_a_group(sim: Simulation, warned: Warned, capl
     assert FactsFormatter().format(record).count("group=billing") == 1
 
 
-@pytest.mark.parametrize(
-    ("handler", "told"),
-    [(lambda message: None, "write `async def`"), (lambda message: trimq.Retry(after=5), "timedelta(seconds=...)")],
-)
 @simulated
-async def test_a_wrong_handler_fails_with_advice(sim: Simulation, warned: Warned, handler: Any, told: str) -> None:
+async def test_a_wrong_handler_fails_with_advice(sim: Simulation, warned: Warned) -> None:
+    async def handler(_: trimq.Received) -> None:
+        raise trimq.Retry(after=5)  # type: ignore[arg-type]
+
     async with sim.client() as mq, mq.subscribe("orders", group="billing") as orders:
         await mq.send("orders", b"lamp")
         with trio.move_on_after(1):
             await orders.run(handler)
     (line,) = warned()
-    assert told in line
+    assert "timedelta(seconds=...)" in line
 
 
 @pytest.mark.parametrize(

@@ -7,15 +7,15 @@ queue at a time. A message that was not processed goes back to the brokers, or i
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from inspect import isawaitable
 from typing import Generic, TypeVar
 
 import anyio
 import anyio.abc
 
+from trimq.client.callbacks import as_async
 from trimq.client.connection import Instance
 from trimq.client.encoding import DELAY_LEVELS_S, delay_level
 from trimq.client.model import Queue, Received
@@ -46,25 +46,18 @@ def check_concurrency(concurrency: int) -> None:
 
 async def run_handlers(
     messages: AsyncIterator[Received],
-    handler: Callable[[Received], Awaitable[object]],
+    handler: Callable[[Received], object],
     *,
     concurrency: int,
     task_status: anyio.abc.TaskStatus[None],
 ) -> None:
     """Call `handler` for every message in its block, up to `concurrency` at a time, until there are no more."""
+    handle = as_async(handler, concurrency)
 
     async def worker() -> None:
         async for message in messages:
             async with message:
-                handling = handler(message)
-                try:
-                    await handling
-                except TypeError:
-                    if isawaitable(handling):
-                        raise
-                    raise BadRequest(
-                        "the handler is a plain function", advice="write `async def`, or use trimq.blocking"
-                    ) from None
+                await handle(message)
 
     async with anyio.create_task_group() as tasks:
         for _ in range(concurrency):

@@ -25,7 +25,7 @@ Tasks: one per replica group and topic, which asks for messages only while someb
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -293,7 +293,7 @@ class PopConsumer:
 
     async def run(
         self,
-        handler: Callable[[Received], Awaitable[object]],
+        handler: Callable[[Received], object],
         *,
         concurrency: int = 20,
         extend: bool = True,
@@ -302,7 +302,7 @@ class PopConsumer:
         """Call `handler` for every message, up to `concurrency` at a time, until the consumer's block is left.
 
         Returning acknowledges; raising is as in a message's block. `extend`: messages whose handlers take longer than
-        the invisible time stay invisible until they are done.
+        the invisible time stay invisible until they are done. A plain function runs in a worker thread.
         """
         check_concurrency(concurrency)
         async with anyio.create_task_group() as work:

@@ -17,7 +17,7 @@ finished is the business of `Delivery`.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from math import inf
 
@@ -178,7 +178,7 @@ class PushConsumer:
 
     async def run(
         self,
-        handler: Callable[[Received], Awaitable[object]],
+        handler: Callable[[Received], object],
         *,
         concurrency: int = 20,
         task_status: anyio.abc.TaskStatus[None] = anyio.TASK_STATUS_IGNORED,
@@ -186,7 +186,7 @@ class PushConsumer:
         """Call `handler` for every message, up to `concurrency` at a time, until the consumer's block is left.
 
         Returning acknowledges; raising is as in a message's block (`Retry`, `DeadLetter`, any other exception: later
-        again). Start it with `await nursery.start(consumer.run, handler)`.
+        again). Start it with `await nursery.start(consumer.run, handler)`. A plain function runs in a worker thread.
         """
         check_concurrency(concurrency)
         await run_handlers(self, handler, concurrency=concurrency, task_status=task_status)

@@ -26,6 +26,7 @@ from typing import NoReturn, Self, TypeAlias
 
 import anyio
 
+from trimq.client.callbacks import as_async
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import decode_records
 from trimq.client.model import EVERYTHING, Message, Queue, Receipt, Received, SendStatus, from_ms
@@ -56,7 +57,7 @@ class Outcome(IntEnum):
     UNKNOWN = 0
 
 
-Checker: TypeAlias = Callable[[Received], Awaitable[Outcome]]
+Checker: TypeAlias = Callable[[Received], Awaitable[Outcome] | Outcome]
 
 
 class Transaction:
@@ -291,7 +292,7 @@ class Checks:
 
     async def _ask(self, checker: Checker, message: Received) -> Outcome:
         try:
-            return Outcome(await checker(message))
+            return Outcome(await as_async(checker, 1)(message))
         except Exception as error:  # the application's own: its failure decides nothing
             log.warning("`check` failed, the broker will ask again", extra={"id": message.id}, exc_info=error)
             return Outcome.UNKNOWN

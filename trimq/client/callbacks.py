@@ -1,0 +1,41 @@
+"""Calling the application's handlers and transaction checks."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import TypeVar, cast
+
+import anyio
+import anyio.to_thread
+
+__all__ = ["as_async"]
+
+A = TypeVar("A")
+R = TypeVar("R")
+
+
+def as_async(function: Callable[[A], Awaitable[R] | R], concurrency: int) -> Callable[[A], Awaitable[R]]:
+    """Run a plain function in up to `concurrency` worker threads, and an async one on the event loop.
+
+    An awaitable result, such as that of `lambda message: handle(message, db)`, is awaited on the loop.
+    """
+    threads = None if _is_async(function) else anyio.CapacityLimiter(concurrency)
+
+    async def call(argument: A) -> R:
+        if threads is None:
+            result = function(argument)
+        else:
+            # In a list, because Trio rejects a coroutine as the result of a thread.
+            (result,) = await anyio.to_thread.run_sync(lambda: [function(argument)], limiter=threads)
+        return cast(R, await result if inspect.isawaitable(result) else result)
+
+    return cast(Callable[[A], Awaitable[R]], function) if inspect.iscoroutinefunction(function) else call
+
+
+def _is_async(function: Callable[..., object]) -> bool:
+    """Look through partials, decorators and callable objects."""
+    while isinstance(function, partial):
+        function = function.func
+    return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))
