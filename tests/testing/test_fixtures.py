@@ -55,6 +55,36 @@ def test_an_assertion_in_the_block_of_a_message_is_not_swallowed(tmp_path: Path)
     assert "handed the message back" in done.stdout
 
 
+RAISING = """
+import logging
+import pytest
+from trimq import DeadLetter, Retry, Start, Suspend, blocking
+
+def raise_in_block(mq, error):
+    with blocking.connect(mq.namesrv) as client:
+        client.send("t", b"lamp")
+        with client.subscribe("t", group="g", start=Start.FIRST) as orders, next(orders):
+            raise error
+
+def test_unexpected(mq, caplog):
+    caplog.set_level(logging.CRITICAL, "trimq")
+    raise_in_block(mq, KeyError("price"))
+
+@pytest.mark.trimq(raises=ValueError)
+@pytest.mark.parametrize("error", [KeyError(), ValueError(), Retry(), Suspend(), DeadLetter("no")], ids=type)
+def test_marked(mq, error):
+    raise_in_block(mq, error)
+"""
+
+
+def test_only_unexpected_exceptions_in_a_block_fail_the_test(tmp_path: Path) -> None:
+    (tmp_path / "test_raising.py").write_text(RAISING)
+    done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert "FAILED test_raising.py::test_unexpected - KeyError" in done.stdout
+    assert "FAILED test_raising.py::test_marked[KeyError]" in done.stdout
+    assert "2 failed, 4 passed in" in done.stdout
+
+
 BESIDE_OWN_MODULES = """
 import broker, namesrv, raft
 import trimq.sim

@@ -1,4 +1,4 @@
-"""Calling the application's handlers and transaction checks."""
+"""Calling the application's handlers and transaction checks, and reporting their failures."""
 
 from __future__ import annotations
 
@@ -10,10 +10,19 @@ from typing import TypeVar, cast
 import anyio
 import anyio.to_thread
 
-__all__ = ["as_async"]
+__all__ = ["as_async", "failure_observers", "report_failure"]
 
 A = TypeVar("A")
 R = TypeVar("R")
+
+failure_observers: list[Callable[[Exception], None]] = []
+"""Called, on a client's event loop, with each application error that the client catches. For the pytest fixtures."""
+
+
+def report_failure(error: Exception) -> None:
+    """Pass an exception from a handler, a message's block or a transaction check to the observers."""
+    for observer in tuple(failure_observers):
+        observer(error)
 
 
 def as_async(function: Callable[[A], Awaitable[R] | R], concurrency: int) -> Callable[[A], Awaitable[R]]:

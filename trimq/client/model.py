@@ -34,6 +34,7 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Protocol, Self, TypeAlias, TypeVar
 
+from trimq.client.callbacks import report_failure
 from trimq.client.telemetry import attach, detach
 from trimq.errors import BadRequest
 from trimq.logs import library_log
@@ -394,6 +395,7 @@ class Received(Message):
             elif isinstance(error, Retry):
                 await home.send_back(self, error.after)
             elif isinstance(error, Exception):
+                report_failure(error)
                 log.warning(
                     "handler failed, message is delivered again later",
                     extra={"topic": self.topic, "id": self.id, "queue": str(self.queue), "attempt": self.attempt},

@@ -26,7 +26,7 @@ from typing import NoReturn, Self, TypeAlias
 
 import anyio
 
-from trimq.client.callbacks import as_async
+from trimq.client.callbacks import as_async, report_failure
 from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import decode_records
 from trimq.client.model import EVERYTHING, Message, Queue, Receipt, Received, SendStatus, from_ms
@@ -294,6 +294,7 @@ class Checks:
         try:
             return Outcome(await as_async(checker, 1)(message))
         except Exception as error:  # the application's own: its failure decides nothing
+            report_failure(error)
             log.warning("`check` failed, the broker will ask again", extra={"id": message.id}, exc_info=error)
             return Outcome.UNKNOWN
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,39 +19,61 @@ __all__ = ["mq", "mq_cluster"]
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
-        "trimq(disk=False, broker={}): what the fixture `mq` stores on, and fields of `BrokerConfig` for the brokers of"
-        " `mq` and `mq_cluster`",
+        "trimq(disk=False, broker={}, raises=()): what the fixture `mq` stores on, fields of `BrokerConfig` for the"
+        " brokers of `mq` and `mq_cluster`, and the exception types that handlers may raise",
     )
 
 
-def _asked(request: pytest.FixtureRequest, *, disk: bool = False, broker: dict[str, Any] | None = None) -> Any:
-    """What the test's marker says: the nearest one."""
+_FAILURES = pytest.StashKey[list[Exception]]()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_call(item: pytest.Item) -> None:
+    """Runs after a test function has passed, so that the test is reported as failed and not as a teardown error."""
+    _raise_first(item.stash.get(_FAILURES, []))
+
+
+def _option(request: pytest.FixtureRequest, name: str, default: Any) -> Any:
+    """An argument of the test's closest marker."""
     marker = request.node.get_closest_marker("trimq")
     given = marker.kwargs if marker is not None else {}
-    if (marker is not None and marker.args) or given.keys() - {"disk", "broker"}:
-        raise pytest.UsageError("@pytest.mark.trimq takes disk= and broker=")
-    return given.get("disk", disk), given.get("broker", broker or {})
+    if (marker is not None and marker.args) or given.keys() - {"disk", "broker", "raises"}:
+        raise pytest.UsageError("@pytest.mark.trimq takes disk=, broker= and raises=")
+    return given.get(name, default)
 
 
 @contextmanager
-def _assertions_count() -> Iterator[None]:
-    """A message's block takes any exception as "deliver it again": a test that asserts there could never fail."""
-    failed: list[AssertionError] = []
+def _failing_on_handler_errors(request: pytest.FixtureRequest) -> Iterator[None]:
+    """A message's block swallows exceptions and retries the message, which would let a broken test pass."""
+    from trimq.client.callbacks import failure_observers
 
-    def note(record: logging.LogRecord) -> bool:
-        if record.exc_info and isinstance(record.exc_info[1], AssertionError):
-            failed.append(record.exc_info[1])
-        return True
+    raises = _option(request, "raises", ())
+    expected = raises if isinstance(raises, tuple) else (raises,)
+    if not all(isinstance(each, type) and issubclass(each, BaseException) for each in expected):
+        raise pytest.UsageError(f"@pytest.mark.trimq: raises= takes an exception type or a tuple of them: {raises!r}")
+    failures: list[Exception] = request.node.stash.setdefault(_FAILURES, [])
 
-    log = logging.getLogger("trimq.client.model")
-    log.addFilter(note)
+    def observe(error: Exception) -> None:
+        if not isinstance(error, expected):
+            failures.append(error)
+
+    failure_observers.append(observe)
     try:
         yield
     finally:
-        log.removeFilter(note)
-    if failed:
-        failed[0].add_note("This failed in a handler or a message's block, which handed the message back and went on.")
-        raise failed[0]
+        failure_observers.remove(observe)
+    _raise_first(failures)
+
+
+def _raise_first(failures: list[Exception]) -> None:
+    if failures:
+        error = failures[0]
+        failures.clear()
+        error.add_note(
+            "Raised in a handler or a message's block, which handed the message back and went on, or in a transaction"
+            f" check. If it is expected, mark the test with @pytest.mark.trimq(raises={type(error).__name__})."
+        )
+        raise error
 
 
 @pytest.fixture
@@ -61,10 +82,10 @@ def mq(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory)
     from broker.config import BrokerConfig
     from trimq.standalone import BrokerThread
 
-    disk, settings = _asked(request)
+    disk, settings = _option(request, "disk", False), _option(request, "broker", {})
     directory: Path | None = tmp_path_factory.mktemp("trimq") if disk else None
     configure = BrokerConfig(broker_name="standalone", cluster_name="standalone", **settings) if settings else None
-    with _assertions_count(), BrokerThread(directory, configure) as broker:
+    with _failing_on_handler_errors(request), BrokerThread(directory, configure) as broker:
         yield broker
 
 
@@ -73,6 +94,6 @@ def mq_cluster(request: pytest.FixtureRequest) -> Iterator[ClusterThread]:
     """Three replicas on real ports, to break: `mq_cluster.kill("leader")`, `partition("leader")`, `heal()`."""
     from trimq.testing.cluster import ClusterThread
 
-    _, settings = _asked(request)
-    with _assertions_count(), ClusterThread(broker=settings) as cluster:
+    settings = _option(request, "broker", None) or {}
+    with _failing_on_handler_errors(request), ClusterThread(broker=settings) as cluster:
         yield cluster
