@@ -22,6 +22,7 @@ import cbor2
 import trio
 
 from broker.auth.accounts import TOPIC
+from broker.features.cron import expand, next_time
 from broker.features.delay import IDLE_S, DeliveryLoop
 from broker.features.feature import Peers, ReplicaContext
 from broker.log.requests import NO_HOST, PutMessage
@@ -54,21 +55,17 @@ _OF_ONE_SEND: Final = (*properties.MARKS, *properties.DELAYS, b"UNIQ_KEY", b"TRA
 
 def occurrence(cron: str, zone: str, from_ms: int, *, back: bool = False) -> int:
     """The first time of a schedule after this one; `back`: the last before it. Raises `Refused`."""
-    from cronsim import CronSim, CronSimError
-
     try:
-        local = datetime.fromtimestamp(from_ms / 1000, ZoneInfo(zone))
+        tz = ZoneInfo(zone)
     except (KeyError, ValueError, OSError):
         raise _bad(f"there is no time zone {zone[:64]!r}: names are such as UTC and Europe/Berlin") from None
     try:
-        for time in CronSim(cron, local, reverse=back):
-            found = int(time.timestamp()) * 1000
-            # Within the hour that comes twice in autumn, a later time of day may be over already.
-            if found < from_ms if back else found > from_ms:
-                return found
-    except (CronSimError, TypeError, AssertionError) as error:
-        raise _bad(f"cron {cron!r}: {error}; the fields are [second] minute hour day month weekday") from None
-    raise _bad(f"cron {cron!r} names a day that never comes")
+        found = next_time(cron, tz, from_ms, back=back)
+    except ValueError as error:
+        raise _bad(f"cron {cron!r}: {error}") from None
+    if found is None:
+        raise _bad(f"cron {cron!r} names a day that never comes")
+    return found
 
 
 class _Schedule(NamedTuple):
@@ -145,7 +142,8 @@ class Repeats(DeliveryLoop):
         known = _Schedule.find(tables, key)
         if known is None and len(tables.progress.of_kind(DUE)) >= SCHEDULES_MAX:
             raise _bad(f"{self._config.broker_name} has {SCHEDULES_MAX} schedules, the limit: cancel some")
-        wanted = _Schedule(tid, header.name, header.cron, header.zone, body, raw, header.flag)
+        # Stored expanded, because an older broker that becomes leader knows no shorthands.
+        wanted = _Schedule(tid, header.name, expand(header.cron), header.zone, body, raw, header.flag)
         ops = [Progress(DEFINED, key, cbor2.dumps(list(wanted)))]
         if known is None or (known.cron, known.zone) != (wanted.cron, wanted.zone):
             ops.append(Progress(DUE, key, occurrence(wanted.cron, wanted.zone, self._intake.log_time())))

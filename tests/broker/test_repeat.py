@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from broker.features import repeat
+from broker.server.request import Refused
 from tests.auth.test_access import with_accounts
 from trimq import Client
 from trimq.client.model import to_ms
@@ -39,12 +40,39 @@ async def gaps(mq: Client) -> list[float]:
         ("30 2 * * *", "2027-10-31T02:30+02:00", "2027-11-01T02:30+01:00"),  # there are two
         ("30 2 * * *", "2027-10-31T02:10+01:00", "2027-11-01T02:30+01:00"),
         ("30 * * * *", "2027-10-31T02:30+02:00", "2027-10-31T02:30+01:00"),
+        ("0 30 2 * * *", "2027-03-27T02:30+01:00", "2027-03-28T03:00+02:00"),
+        ("10,40 30 2 * * *", "2027-03-28T03:00:10+02:00", "2027-03-28T03:00:40+02:00"),
+        ("15 30 2 * * *", "2027-10-31T02:30:15+02:00", "2027-11-01T02:30:15+01:00"),
+        ("15 30 * * * *", "2027-10-31T02:30:15+02:00", "2027-10-31T02:30:15+01:00"),
+        ("* * * * * *", "2027-10-31T02:59:59+02:00", "2027-10-31T02:00:00+01:00"),
+        ("@daily", "2027-03-27T02:30+01:00", "2027-03-28T00:00+01:00"),
+        ("@weekly", "2027-03-22T02:30+01:00", "2027-03-28T00:00+01:00"),
+        ("0 0 12 ? * FRI#2", "2027-03-01T00:00+01:00", "2027-03-12T12:00+01:00"),
+        ("0 0 12 15 * ?", "2027-03-01T00:00+01:00", "2027-03-15T12:00+01:00"),
         ("0 9 L * *", "2028-02-01T00:00+01:00", "2028-02-29T09:00+01:00"),
     ],
 )
 def test_times_in_a_zone(cron: str, after: str, due: str) -> None:
     after_ms, due_ms = (to_ms(datetime.fromisoformat(each)) for each in (after, due))
     assert repeat.occurrence(cron, "Europe/Berlin", after_ms) == due_ms
+    assert repeat.occurrence(cron, "Europe/Berlin", due_ms + 500, back=True) == due_ms
+
+
+@pytest.mark.parametrize(
+    ("cron", "reason"),
+    [("0 0 12 ? * 2", "by name"), ("? 0 12 * * *", "second"), ("0 ? * * *", "hour"), ("@reboot", "@daily")],
+)
+def test_ambiguous_expressions_are_refused(cron: str, reason: str) -> None:
+    with pytest.raises(Refused, match=reason):
+        repeat.occurrence(cron, "UTC", 0)
+
+
+@simulate(seeds=1, settings=CALM())
+async def test_shorthands_are_stored_in_the_form_that_older_brokers_read(sim: Simulation) -> None:
+    async with sim.client() as mq:
+        await trio.sleep(1)
+        assert (await mq.repeat("ticks", "x", name="a", cron="@hourly")).cron == "0 * * * *"
+        assert (await mq.repeat("ticks", "x", name="b", cron="0 0 12 ? * MON")).cron == "0 0 12 * * MON"
 
 
 @simulate(seeds=2, settings=CALM())
