@@ -488,6 +488,9 @@ class _Supervisor:
             self._broker.left(self._number, str(failure))
             if not isinstance(failure, OSError | StoreError | GroupFailed | NewerVersion | ConfigError):
                 log.error("a replica failed by our own mistake", exc_info=failure)
+            if isinstance(failure, ReopenPlanned):
+                log.info("group is opened anew", extra={"broker": self._config.broker_name, "reason": str(failure)})
+                continue
             if not self.settled.is_set():
                 self.failure = StartError(explain(failure, self._config))
                 self.failure.__cause__ = failure
@@ -497,9 +500,6 @@ class _Supervisor:
                 log.error("group stopped for good", extra={"broker": self._config.broker_name, "error": str(failure)})
                 await self._stop.wait()
                 return
-            if isinstance(failure, ReopenPlanned):
-                log.info("group is opened anew", extra={"broker": self._config.broker_name, "reason": str(failure)})
-                continue
             if trio.current_time() - opened > CALM_S:
                 pause = REOPEN_FIRST_S
             log.error(
