@@ -20,12 +20,15 @@ from trio.testing import MockClock
 import trimq
 from tests.cli.site import NO_LOGIN, Site, login, open_site
 from tests.cli.test_commands import commands
+from tests.client.test_incoming import record
 from trimq.cli import main
 from trimq.client.model import Timed
 from trimq.errors import Denied, TrimqError
+from trimq.message.record import renumbered
 
 OFFLINE = {
     "certs": "writes local files",
+    "admin diverged list": "reads a local file",
     "standalone": "starts its own servers",
     "drill": "starts its own cluster",
     "console": "only listens; its pages are checked in tests/console/test_unknown.py",
@@ -150,6 +153,7 @@ ANY_GROUP = {
     "bench latency": "--seconds 0.1",
     "bench consume": "--messages 256",
     "restore": "{folder}/saved",
+    "admin diverged resend": "{folder}/diverged -g broker-b",
     "mirror": "{folder}/mirror -f 10.0.8.1:9876 --until-quiet 1",
 }
 """Commands that may do their work at the replica groups that are up."""
@@ -196,6 +200,7 @@ async def prepare(site: Site, folder: Path) -> dict[str, object]:
         await site.succeed(line)
     await trio.Path(folder / "accounts.toml").write_text("[applied]\nlook = true\n")
     await trio.Path(folder / "plain_acl.yml").write_text("accounts:\n- accessKey: imported\n  secretKey: long-enough\n")
+    await trio.Path(folder / "diverged").write_bytes(renumbered(record(0, topic=b"T"), 0, 0))
     assert site.message is not None
     return {"folder": folder, "id": site.message.id, "offset_id": site.message.offset_id}
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from trimq.cli.output import fail, json_option, namesrv_option, print_json, print_table, run_async, utc
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async, utc
 from trimq.errors import RecordError
 from trimq.message import names, properties
 from trimq.message.record import Record, unpack_records
@@ -111,6 +111,6 @@ async def _resend(records: Sequence[Record], namesrv: str, group: str, as_json: 
     if as_json:
         print_json({"resent": resent, "skipped": skipped})
     else:
-        click.echo(f"{resent:,} messages resent")
+        echo(f"{resent:,} messages resent")
     if skipped:
         fail(f"{skipped:,} records of retries, transactions or other system topics were not resent: see diverged list")
