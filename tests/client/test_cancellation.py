@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -121,7 +122,9 @@ def test_the_consume_command_commits_on_a_signal(broker: BrokerThread, fresh: Na
         "--from",
         "first",
     ]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+    # A shell starts background jobs with SIGINT ignored, and children inherit that.
+    interruptible = partial(signal.signal, signal.SIGINT, signal.SIG_DFL)
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, preexec_fn=interruptible) as process:
         try:
             assert process.stdout is not None
             assert [process.stdout.readline().split()[-1] for _ in range(3)] == ["a", "b", "c"]
