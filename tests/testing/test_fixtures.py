@@ -104,3 +104,14 @@ def test_an_application_may_have_modules_with_the_names_of_the_servers(tmp_path:
     (tmp_path / "test_beside.py").write_text(BESIDE_OWN_MODULES)
     done = subprocess.run([sys.executable, "-m", "pytest"], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout
+
+
+@pytest.mark.trimq(broker={"delay_levels_ms": (50,) * 18})
+def test_an_exception_is_expected_if_the_retry_succeeds(mq: BrokerThread) -> None:
+    with trimq.blocking.connect(mq.namesrv) as client:
+        client.send("orders", b"1")
+        with client.subscribe("orders", group="g", start=trimq.Start.FIRST) as orders:
+            with next(orders):
+                raise ValueError("out of paper")
+            with next(orders) as again:
+                assert again.attempt == 2

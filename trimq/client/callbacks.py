@@ -10,19 +10,26 @@ from typing import TypeVar, cast
 import anyio
 import anyio.to_thread
 
-__all__ = ["as_async", "failure_observers", "report_failure"]
+__all__ = ["as_async", "failure_observers", "report_failure", "report_recovery"]
 
 A = TypeVar("A")
 R = TypeVar("R")
 
-failure_observers: list[Callable[[Exception], None]] = []
-"""Called, on a client's event loop, with each application error that the client catches. For the pytest fixtures."""
+failure_observers: list[Callable[[str, Exception | None], None]] = []
+"""Called, on a client's event loop, with a message id and an application error that the client caught; or with None
+when a later attempt at that message succeeded. For the pytest fixtures."""
 
 
-def report_failure(error: Exception) -> None:
+def report_failure(error: Exception, message_id: str = "") -> None:
     """Pass an exception from a handler, a message's block or a transaction check to the observers."""
     for observer in tuple(failure_observers):
-        observer(error)
+        observer(message_id, error)
+
+
+def report_recovery(message_id: str) -> None:
+    """Tell the observers that the retry of a message succeeded."""
+    for observer in tuple(failure_observers):
+        observer(message_id, None)
 
 
 def as_async(function: Callable[[A], Awaitable[R] | R], concurrency: int) -> Callable[[A], Awaitable[R]]:

@@ -34,7 +34,7 @@ from functools import wraps
 from types import TracebackType
 from typing import Any, Protocol, Self, TypeAlias, TypeVar
 
-from trimq.client.callbacks import report_failure
+from trimq.client.callbacks import report_failure, report_recovery
 from trimq.client.telemetry import attach, detach
 from trimq.errors import BadRequest
 from trimq.logs import library_log
@@ -339,6 +339,8 @@ class Received(Message):
         message comes again. Of one that was acknowledged before, a leader newer than its pop says False as well: it
         cannot tell the two apart. Raises `TrimqError` when the outcome is not known.
         """
+        if self.attempt > 1:
+            report_recovery(self.id)
         return await self._home.acknowledge(self)
 
     async def extend(self, by: timedelta) -> None:
@@ -386,6 +388,8 @@ class Received(Message):
         home = self._home
         try:
             if error is None:
+                if self.attempt > 1:
+                    report_recovery(self.id)
                 await home.acknowledge(self)
                 return False
             if isinstance(error, DeadLetter):
@@ -395,7 +399,7 @@ class Received(Message):
             elif isinstance(error, Retry):
                 await home.send_back(self, error.after)
             elif isinstance(error, Exception):
-                report_failure(error)
+                report_failure(error, self.id)
                 log.warning(
                     "handler failed, message is delivered again later",
                     extra={"topic": self.topic, "id": self.id, "queue": str(self.queue), "attempt": self.attempt},

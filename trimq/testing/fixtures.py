@@ -24,7 +24,9 @@ def pytest_configure(config: pytest.Config) -> None:
     )
 
 
-_FAILURES = pytest.StashKey[list[Exception]]()
+_Failures = list[tuple[str, Exception]]
+"""Message ids and what their handlers raised."""
+_FAILURES = pytest.StashKey[_Failures]()
 
 
 @pytest.hookimpl(trylast=True)
@@ -44,18 +46,23 @@ def _option(request: pytest.FixtureRequest, name: str, default: Any) -> Any:
 
 @contextmanager
 def _failing_on_handler_errors(request: pytest.FixtureRequest) -> Iterator[None]:
-    """A message's block swallows exceptions and retries the message, which would let a broken test pass."""
+    """A message's block swallows exceptions and retries the message, which would let a broken test pass.
+
+    A test that then processes the retry is testing retries, so that exception is expected. A failed assert never is.
+    """
     from trimq.client.callbacks import failure_observers
 
     raises = _option(request, "raises", ())
     expected = raises if isinstance(raises, tuple) else (raises,)
     if not all(isinstance(each, type) and issubclass(each, BaseException) for each in expected):
         raise pytest.UsageError(f"@pytest.mark.trimq: raises= takes an exception type or a tuple of them: {raises!r}")
-    failures: list[Exception] = request.node.stash.setdefault(_FAILURES, [])
+    failures: _Failures = request.node.stash.setdefault(_FAILURES, [])
 
-    def observe(error: Exception) -> None:
-        if not isinstance(error, expected):
-            failures.append(error)
+    def observe(message_id: str, error: Exception | None) -> None:
+        if error is None:
+            failures[:] = [each for each in failures if each[0] != message_id or isinstance(each[1], AssertionError)]
+        elif not isinstance(error, expected):
+            failures.append((message_id, error))
 
     failure_observers.append(observe)
     try:
@@ -65,9 +72,9 @@ def _failing_on_handler_errors(request: pytest.FixtureRequest) -> Iterator[None]
     _raise_first(failures)
 
 
-def _raise_first(failures: list[Exception]) -> None:
+def _raise_first(failures: _Failures) -> None:
     if failures:
-        error = failures[0]
+        _, error = failures[0]
         failures.clear()
         error.add_note(
             "Raised in a handler or a message's block, which handed the message back and went on, or in a transaction"
