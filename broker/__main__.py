@@ -153,15 +153,19 @@ def warn_without_compiled_loops() -> None:
 async def _wait_until_ready(broker: Broker) -> None:
     """Wait for what `/readyz` reports, in every replica, and log the reasons every 10 s meanwhile."""
     log_at = trio.current_time() + 2
-    while reasons := [
-        f"{replica.config.broker_name}: {reason}"
-        for replica in broker.replicas
-        if (reason := why_not_ready(replica.replicator.status(), replica.parts.store.log.last.end))
-    ]:
+    while reasons := [*broker.failures, *_reasons_not_ready(broker)]:
         if trio.current_time() >= log_at:
             log.info("not ready yet", extra={"reason": "; ".join(reasons)})
             log_at = trio.current_time() + 10
         await trio.sleep(0.05)
+
+
+def _reasons_not_ready(broker: Broker) -> list[str]:
+    return [
+        f"{replica.config.broker_name}: {reason}"
+        for replica in broker.replicas
+        if (reason := why_not_ready(replica.replicator.status(), replica.parts.store.log.last.end))
+    ]
 
 
 def _say_ready(broker: Broker) -> None:
