@@ -18,6 +18,7 @@ import re
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, Protocol, TypeVar
 from zlib import crc32
 
@@ -155,6 +156,9 @@ class ReceiptLog:
         self._hosts: dict[ReplyTo, bytes] = {}
         self._missed_or_late = _Expiring[tuple[SendId, int]](_MISSED_KEPT_S)
         self._broken = _Expiring[bytes](LOSS_MS / 1000)
+        self._closed: dict[bytes, tuple[float, ReplyTo]] = {}
+        """Connections that closed cleanly, and until when they are kept. A later response, also to a request that this
+        replica served itself, shows that one was closed with requests outstanding."""
 
     def forwarded(self, send: ForwardedSend) -> None:
         self._pending.setdefault(send.id, {})[send] = None
@@ -181,17 +185,26 @@ class ReceiptLog:
         host = self._hosts.pop(client, None)
         if host is not None and client.lost:
             self._broken.put(host, BROKEN)
+        elif host is not None:
+            self._closed.pop(host, None)
+            self._closed[host] = trio.current_time() + LOSS_MS / 1000, client
 
     def expire(self, now: float) -> None:
         self._missed_or_late.expire(now)
         self._broken.expire(now)
+        for host in list(takewhile(lambda host: self._closed[host][0] <= now, self._closed)):
+            del self._closed[host]
 
     def receipt(self, send: SendId, id_hash: int) -> int:
         for pending in self._pending.get(send, ()):
             if (pending.client.closed or _waited_ms(pending) >= PATIENCE_MS) and id_hash in pending.hashes:
                 return MISSED
         recorded = self._missed_or_late.get((send, id_hash))
-        return recorded if recorded == MISSED else self._broken.get(send[0]) or recorded
+        if recorded == MISSED:
+            return MISSED
+        if send[0] in self._closed and self._closed[send[0]][1].lost:
+            return BROKEN
+        return self._broken.get(send[0]) or recorded
 
 
 def _waited_ms(send: ForwardedSend) -> int:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import trio
 
-from broker.replication.receipts import LOSS_MS, QUERY_TIMEOUT_S, Receipts
+from broker.replication.receipts import BROKEN, LOSS_MS, QUERY_TIMEOUT_S, ForwardedSend, ReceiptLog, Receipts
 from raft.peers import hello_fields
 from tests.sim.unnumbered import ClientConnection
 from trimq.sim import SimSettings, Simulation, run_simulation
@@ -289,3 +289,21 @@ def test_many_attempts_that_wait_for_each_others_receipts_are_stored_once() -> N
         assert await group.stored() == {"M": 1}
 
     run(scenario)
+
+
+@pytest.mark.trio
+async def test_a_connection_that_closed_with_a_local_request_outstanding_counts_as_broken() -> None:
+    class Client:
+        closed = lost = False
+
+    client, log, send = Client(), ReceiptLog(), (b"host", 1)
+    forwarded = ForwardedSend(send, client, trio.current_time(), b"")
+    log.forwarded(forwarded)
+    log.withdrawn(forwarded)
+    client.closed = True
+    log.closed(client)
+    assert log.receipt(send, 0) == 0
+    client.lost = True  # this replica responded to another request of it, after it had closed
+    assert log.receipt(send, 0) == BROKEN
+    log.expire(trio.current_time() + 6)
+    assert log.receipt(send, 0) == 0
