@@ -819,6 +819,10 @@ class Admin:
         one of the queues. A call that was broken off may be repeated.
         """
         await self._history.replay(group, offsets)
+        # Tools find a consumer group by the route of its retry topic, which brokers register a moment later.
+        with anyio.move_on_after(1 if offsets else 0):
+            while await self._instance.namesrv.route(retry_topic(group)) is None:  # noqa: ASYNC110
+                await anyio.sleep(0.02)
 
     async def message(self, id: str, topic: str = "") -> Received | None:
         """A message by its offset id, or with its topic by its unique id; None when it is not (or no longer) there.
