@@ -64,7 +64,14 @@ Results = Mapping[tuple[str, ...], SideBySide]
 
 _W256, _SMALL, _ONE, _PULL = "1 KiB, 256 in flight", "100 B, 256 in flight", "1 KiB, one by one", "pull 32 × 1 KiB"
 _LIBRARY = "library, 1 KiB, 256 in flight"
+_POP, _SUBSCRIBE = "mq.pop, 64 handlers", "mq.subscribe, 64 handlers"
 GOALS: Sequence[Goal] = (
+    Goal(_POP, "NATS, synced", 1.5, 2),
+    Goal(_POP, "NATS, synced", figure="client_cpu_ms"),
+    Goal(_POP, "NATS, synced", figure="nodes_cpu_ms"),
+    Goal(_SUBSCRIBE, "NATS, synced", 2.5, 3),
+    Goal(_SUBSCRIBE, "NATS, synced", figure="client_cpu_ms"),
+    Goal(_SUBSCRIBE, "NATS, synced", figure="nodes_cpu_ms"),
     Goal(_W256, "NATS, synced", 3, 5),
     Goal(_W256, "RabbitMQ", 5, 8),
     Goal(_SMALL, "NATS, synced", 3, 5),
@@ -88,10 +95,17 @@ GOALS: Sequence[Goal] = (
     Goal(_W256, "trimq", ours="trimq, gRPC"),
     Goal(_W256, "RocketMQ, gRPC", 1.5, 2, ours="trimq, gRPC"),
 )
-_CALLED = {"per_second": "", "p99_ms": ": p99", "nodes_cpu_ms": ": processor time of all nodes a message"}
+_CALLED = {
+    "per_second": "",
+    "p99_ms": ": p99",
+    "nodes_cpu_ms": ": processor time of all nodes a message",
+    "client_cpu_ms": ": processor time of the client a message",
+}
 
 
 def _number(value: float) -> str:
+    if 0 < value < 0.1:
+        return f"{value:.3f}"
     return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}".removesuffix(".00")
 
 

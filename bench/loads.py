@@ -29,7 +29,7 @@ _TRIES = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Load:
-    """`library` is a broker's own Python client, the other kinds are the thin client."""
+    """`library`, `pop` and `subscribe` use a broker's own Python client, the other kinds the thin client."""
 
     kind: str = "send"
     body_bytes: int = 1024
@@ -40,6 +40,8 @@ class Load:
 
 
 LOADS: Mapping[str, Load] = {
+    "mq.pop, 64 handlers": Load(kind="pop"),
+    "mq.subscribe, 64 handlers": Load(kind="subscribe"),
     "1 KiB, 256 in flight": Load(),
     "100 B, 256 in flight": Load(body_bytes=100),
     "1 KiB, one by one": Load(window=1),
@@ -58,6 +60,8 @@ class Figure:
     p99_ms: float
     cpu_ms: Mapping[str, float]
     """Processor time a message, by node."""
+    client_cpu_ms: float = 0.0
+    """The same for the client; 0 where it is not measured."""
 
     @property
     def nodes_cpu_ms(self) -> float:
@@ -65,8 +69,9 @@ class Figure:
 
     def __str__(self) -> str:
         nodes = " + ".join(f"{each * 1e3:,.0f}" for each in self.cpu_ms.values())
-        times = f"p50 {self.p50_ms:.2f} ms, p99 {self.p99_ms:.2f} ms"
-        return f"{self.per_second:,.0f}/s, {times}, processor time {nodes} µs a message"
+        times = f", p50 {self.p50_ms:.2f} ms, p99 {self.p99_ms:.2f} ms" if self.p99_ms else ""
+        client = f", client {self.client_cpu_ms * 1e3:,.0f} µs" if self.client_cpu_ms else ""
+        return f"{self.per_second:,.0f}/s{times}, processor time {nodes} µs a message{client}"
 
 
 def take(peer: Peer, load: Load, seconds: float) -> Figure:
@@ -74,6 +79,11 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
     if load.kind == "library":
         before = _cpu_s(peer)
         found = _library(peer, load, seconds)
+        spent = _cpu_s(peer)
+    elif load.kind in ("pop", "subscribe"):
+        words = ["bench.consume", load.kind, *peer.backlog(), "--seconds", seconds]
+        before = _cpu_s(peer)
+        found = {"p50_ms": 0.0, "p99_ms": 0.0} | _run_client(words, seconds)
         spent = _cpu_s(peer)
     else:
         if load.kind == "pull":
@@ -95,6 +105,7 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
         p50_ms=found["p50_ms"],
         p99_ms=found["p99_ms"],
         cpu_ms={node: (spent[node] - before[node]) * 1e3 / found["messages"] for node in before},
+        client_cpu_ms=found.get("client_cpu_ms", 0.0),
     )
 
 
@@ -108,7 +119,12 @@ def _cpu_s(peer: Peer) -> dict[str, float]:
 
 def _library(peer: Peer, load: Load, seconds: float) -> dict[str, float]:
     words = ["--body", load.body_bytes, "--window", load.window, "--seconds", seconds, "--rate", load.rate]
-    line = [sys.executable, "-m", "bench.library", *peer.library(), *map(str, words)]
+    return _run_client(["bench.library", *peer.library(), *words], seconds)
+
+
+def _run_client(words: Sequence[object], seconds: float) -> dict[str, float]:
+    """Run a module in a process of its own; returns the JSON object that it prints."""
+    line = [sys.executable, "-m", *map(str, words)]
     try:
         done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True, timeout=seconds + _CLIENT_ENDS_S)
     except subprocess.TimeoutExpired:

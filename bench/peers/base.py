@@ -6,6 +6,7 @@ import os
 import socket
 import ssl
 import subprocess
+import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
@@ -14,7 +15,7 @@ from pathlib import Path
 
 from bench.thin import Dialect
 
-__all__ = ["Address", "NotToBeHad", "Open", "Peer", "Processes", "free_ports", "until"]
+__all__ = ["Address", "NotToBeHad", "Open", "Peer", "Processes", "fill_backlog", "free_ports", "until"]
 
 Address = tuple[str, int]
 
@@ -47,6 +48,10 @@ class Peer(ABC):
 
     def library(self) -> Sequence[str]:
         """The arguments of `bench.library`: client and address."""
+        raise NotToBeHad("not measured with its library")
+
+    def backlog(self) -> Sequence[str]:
+        """The arguments of `bench.consume`: client, address and a new consumer group. The backlog is there by then."""
         raise NotToBeHad("not measured with its library")
 
 
@@ -91,6 +96,12 @@ class Processes:
         for process in self._running.values():
             process.wait()
         self._running.clear()
+
+
+def fill_backlog(client: str, address: str) -> None:
+    """Write the backlog that `bench.consume` reads."""
+    line = [sys.executable, "-m", "bench.consume", "fill", client, address]
+    subprocess.run(line, cwd=Path(__file__).parents[2], check=True, capture_output=True, timeout=180)
 
 
 def free_ports(count: int) -> list[int]:

@@ -17,7 +17,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from bench.peers.base import Address, NotToBeHad, Open, Peer, Processes, free_ports, until
+from bench import consume
+from bench.peers.base import Address, NotToBeHad, Open, Peer, Processes, fill_backlog, free_ports, until
 from bench.thin import Dialect, Refused, drive
 
 __all__ = ["opener"]
@@ -104,6 +105,7 @@ class Nats(Peer):
         self._routes = ports[3:]
         self.running = Processes(home)
         self._pulls = 0
+        self._groups = 0
 
     @property
     def _urls(self) -> list[str]:
@@ -185,6 +187,19 @@ class Nats(Peer):
         """To the leader, as trimq's client sends."""
         host, port = self._leader("bench")
         return ["nats", f"nats://{host}:{port}"]
+
+    def backlog(self) -> Sequence[str]:
+        """To the leader of the new consumer, which has three replicas like its stream."""
+        if not self._groups:
+            until("a stream for the backlog", partial(self.create, consume.TOPIC), self.running)
+            fill_backlog("nats", f"nats://127.0.0.1:{self._leader(consume.TOPIC)[1]}")
+        self._groups += 1
+        name = f"g{self._groups}"
+
+        async def question(js: Any) -> int:
+            return self._ports[(await js.add_consumer(consume.TOPIC, durable_name=name)).cluster.leader]
+
+        return ["nats", f"nats://127.0.0.1:{self._invoke(question)}", name]
 
 
 async def _unheard(error: Exception) -> None:

@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 import trimq
-from bench.peers.base import Address, NotToBeHad, Open, Peer
+from bench.peers.base import Address, NotToBeHad, Open, Peer, fill_backlog
 from bench.peers.grpc import GrpcSends
 from bench.peers.remoting import Pulls, Sends
 from bench.thin import Dialect, drive
@@ -40,6 +40,7 @@ class Trimq(Peer):
         self._account = account
         self._grpc = grpc
         self._filled = 0
+        self._groups = 0
 
     def leader(self) -> Address:
         """The preferred node, once it leads: so no hand-over falls into a measurement."""
@@ -78,6 +79,12 @@ class Trimq(Peer):
     def library(self) -> Sequence[str]:
         self.leader()
         return ["trimq", self.cluster.namesrv_address]
+
+    def backlog(self) -> Sequence[str]:
+        if not self._groups:
+            fill_backlog(*self.library())
+        self._groups += 1
+        return [*self.library(), f"g{self._groups}"]
 
 
 class _Plain(LocalCluster):

@@ -1,0 +1,127 @@
+"""Consumes a backlog with each broker's Python client, under asyncio: `python -m bench.consume KIND trimq|nats ...`.
+
+Every run is a new consumer group that reads the backlog from its start, parses each body and acknowledges each message.
+The clock starts at the first message, and stops when the broker has confirmed all acknowledgements. Prints one JSON
+object. The kind `fill` writes the backlog.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+from time import monotonic, process_time
+
+TOPIC = "bench-jobs"
+QUEUES = 8
+BACKLOG = 150_000
+BODY_BYTES = 500
+HANDLERS = 64
+FETCH = 256
+
+
+def job(number: int) -> bytes:
+    """A JSON document of `BODY_BYTES`."""
+    head = f'{{"id": {number}, "customer": "c{number % 1000}", "amount": 12.5, "paid": true, "note": "'
+    return f'{head:x<{BODY_BYTES - 2}}"}}'.encode()
+
+
+class Meter:
+    """Counts handled messages, and says when the run is over."""
+
+    def __init__(self, seconds: float) -> None:
+        self.count = 0
+        self.over = asyncio.Event()
+        self._seconds = seconds
+        self._began = self._cpu_before = 0.0
+
+    def handle(self, body: bytes) -> None:
+        if not self.count:
+            self._began, self._cpu_before = monotonic(), process_time()
+            asyncio.get_running_loop().call_later(self._seconds, self.over.set)
+        json.loads(body)
+        self.count += 1
+        if self.count == BACKLOG:
+            self.over.set()
+
+    def show(self) -> None:
+        found = {
+            "per_second": self.count / (monotonic() - self._began),
+            "messages": self.count,
+            "client_cpu_ms": (process_time() - self._cpu_before) * 1e3 / self.count,
+        }
+        print(json.dumps(found))
+
+
+async def fill_trimq(args: argparse.Namespace) -> None:
+    import trimq
+
+    async with trimq.connect(args.address) as client:
+        await client.admin.create_topic(TOPIC, queues=QUEUES)
+        async with client.producer(TOPIC) as producer, producer.stream() as stream:
+            for number in range(BACKLOG):
+                await stream.send(trimq.Message(topic=TOPIC, body=job(number)))
+
+
+async def consume_trimq(args: argparse.Namespace) -> None:
+    import trimq
+
+    meter = Meter(args.seconds)
+
+    async def handle(message: trimq.Received) -> None:
+        meter.handle(message.body)
+
+    async with trimq.connect(args.address) as client:
+        opens = client.pop if args.kind == "pop" else client.subscribe
+        async with opens(TOPIC, group=args.group, start=trimq.Start.FIRST) as consumer:
+            running = asyncio.create_task(consumer.run(handle, concurrency=HANDLERS))
+            await meter.over.wait()
+            consumer.stop()
+            await running  # a pop consumer's acknowledgements are committed by now
+            if isinstance(consumer, trimq.PushConsumer):
+                await consumer.commit()
+            meter.show()
+        if (left := (await client.admin.lag(args.group)).messages) < BACKLOG - meter.count:
+            raise RuntimeError(f"{meter.count} messages were handled, but only {left} are left")
+
+
+async def fill_nats(args: argparse.Namespace) -> None:
+    import nats
+
+    link = await nats.connect(args.address)
+    stream = link.jetstream(timeout=15)
+    for start in range(0, BACKLOG, 1000):
+        await asyncio.gather(*(stream.publish(TOPIC, job(n)) for n in range(start, min(start + 1000, BACKLOG))))
+    await link.close()
+
+
+async def consume_nats(args: argparse.Namespace) -> None:
+    import nats
+
+    meter = Meter(args.seconds)
+    link = await nats.connect(args.address)
+    subscription = await link.jetstream(timeout=15).pull_subscribe_bind(args.group, TOPIC)
+    while not meter.over.is_set():
+        for message in await subscription.fetch(min(FETCH, BACKLOG - meter.count), timeout=15):
+            meter.handle(message.data)
+            await message.ack()
+    while (await subscription.consumer_info()).num_ack_pending:  # noqa: ASYNC110  (`ack` waits for no response)
+        await asyncio.sleep(0.002)
+    meter.show()
+    await link.close()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser()
+    parser.add_argument("kind", choices=("fill", "pop", "subscribe"))
+    parser.add_argument("client", choices=("trimq", "nats"))
+    parser.add_argument("address")
+    parser.add_argument("group", nargs="?")
+    parser.add_argument("--seconds", type=float, default=2.5)
+    args = parser.parse_args()
+    fill, consume = (fill_trimq, consume_trimq) if args.client == "trimq" else (fill_nats, consume_nats)
+    asyncio.run(fill(args) if args.kind == "fill" else consume(args))
+
+
+if __name__ == "__main__":
+    main()
