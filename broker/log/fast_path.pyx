@@ -1,16 +1,16 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
 """A run of plain sends, compiled: from the frames of one read to records and answers without an object per message.
 
-*Plain* is a JSON send of one message (code 310) as clients write it: compact, ASCII, every field once and in its
-expected form, no property that makes the message special. What is not is left to the decoders, which give the same
-answer or say what is wrong: the run ends before it. `broker.log.sends` judges all of them; what it stores
-and answers for a send that comes by itself is what a run must equal.
+*Plain* is a send of one message (code 310) as clients write it: a compact JSON header or a binary one, ASCII except
+for the properties, every field once and in its expected form, no property that makes the message special. What is not
+is left to the decoders, which give the same answer or say what is wrong: the run ends before it. `broker.log.sends`
+judges all of them; what it stores and answers for a send that comes by itself is what a run must equal.
 
 Every length is checked before it is followed.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
-from cpython.unicode cimport PyUnicode_AsUTF8AndSize
+from cpython.unicode cimport PyUnicode_AsUTF8AndSize, PyUnicode_DecodeUTF8
 from cpython.mem cimport PyMem_Free, PyMem_Malloc
 from libc.stdint cimport int32_t, int64_t, uint32_t, uint64_t, uint8_t
 from libc.string cimport memchr, memcmp, memcpy
@@ -39,6 +39,8 @@ cdef enum:
     WORDS_MAX = 32          # of a table of property names
     ONEWAY = 2
     CODE = 310
+    BINARY = 1              # the serialize type; 0 is JSON
+    BINARY_FIXED = 21       # of a binary header without a remark, up to its pairs
 
 cdef struct Slice:
     const uint8_t* at
@@ -73,8 +75,14 @@ cdef struct Send:
     bint oneway
     bint numbered
 
+cdef struct Fields:         # of the header that is being read
+    Slice topic
+    Value properties
+    uint32_t letters        # a bit for each of a to n that was seen
+    uint32_t sequenced      # and for each of pid, pe, ps, pf
 
-# -- JSON, as far as clients write it ---------------------------------------------------------------------------------
+
+# -- values of fields -------------------------------------------------------------------------------------------------
 
 cdef bint _number(const Value* value, int64_t least, int64_t most, int64_t* number) noexcept nogil:
     """A decimal number of at most 18 digits, between the two limits."""
@@ -122,13 +130,30 @@ cdef inline bint _boolean(const Value* value) noexcept nogil:
 
 
 cdef Py_ssize_t _unescaped(const Value* value, uint8_t* to) noexcept nogil:
-    """Writes the text of a string; its size, or -1 when it is not ASCII."""
+    """Writes the text of a string; its size, or -1 for a bad escape."""
     cdef uint8_t* end
     if not value.escaped:
         memcpy(to, value.at, value.size)
         return value.size
     end = unescape(value.at, value.at + value.size, to)
     return end - to if end != NULL else -1
+
+
+cdef inline bint _is_ascii(const uint8_t* at, Py_ssize_t size) noexcept nogil:
+    cdef uint8_t bits = 0
+    cdef Py_ssize_t each
+    for each in range(size):
+        bits |= at[each]
+    return bits < 128
+
+
+cdef bint _is_utf8(const uint8_t* at, Py_ssize_t size) except -1:
+    if not _is_ascii(at, size):
+        try:
+            PyUnicode_DecodeUTF8(<const char*>at, size, NULL)
+        except UnicodeDecodeError:
+            return False
+    return True
 
 
 cdef Py_ssize_t _point_to(tuple words, Slice* slices) except -1:
@@ -292,111 +317,136 @@ cdef enum:
 cdef int64_t _I64_MOST = 0x7FFFFFFFFFFFFFFF
 
 
-cdef const uint8_t* _fields(
-    const uint8_t* at, const uint8_t* end, Send* send, Slice* topic, Value* properties
-) noexcept nogil:
+# -- headers ----------------------------------------------------------------------------------------------------------
+
+cdef inline bint _is_properties(const Value* name) noexcept nogil:
+    return name.size == 1 and name.at[0] == 105  # i
+
+
+cdef bint _field(const Value* name, const Value* value, Send* send, Fields* fields) noexcept nogil:
+    """Take one ext field; False when it is not plain."""
+    cdef int64_t number = 0
+    cdef uint32_t bit
+    cdef uint8_t letter
+    if name.size == 1 and 97 <= name.at[0] <= 110:
+        letter = name.at[0]
+        bit = <uint32_t>1 << (letter - 97)
+        if fields.letters & bit:
+            return False
+        fields.letters |= bit
+        if letter == 105:  # i
+            fields.properties = value[0]
+            return value.quoted
+        if value.escaped or not value.size:
+            return False
+        if letter == 98:  # b
+            fields.topic.at, fields.topic.size = value.at, value.size
+            return value.quoted and value.size <= TOPIC_MAX
+        if letter == 97 or letter == 99 or letter == 110:  # a, c, n
+            return value.quoted
+        if letter == 107:  # k
+            return _boolean(value)
+        if letter == 109:  # m
+            return equals(value, b"false", 5)
+        if letter == 103:  # g
+            return _number(value, -_I64_MOST, _I64_MOST, &send.born_ms)
+        if not _number(value, I32_LEAST, I32_MOST, &number):
+            return False
+        if letter == 101:  # e
+            send.queue_id = <int32_t>number
+        elif letter == 102:  # f
+            send.sys_flag = <int32_t>number
+        elif letter == 104:  # h
+            send.text.flag = <int32_t>number
+        elif letter == 106:  # j
+            send.reconsume_times = <int32_t>number
+        return True
+    if value.escaped:
+        return False
+    if equals(name, b"pid", 3):
+        bit = 1
+        if not _hex(value, &send.pid):
+            return False
+    elif name.size == 2 and name.at[0] == 112:  # pe, ps, pf
+        if not _number(value, 0, _I64_MOST, &number):
+            return False
+        if name.at[1] == 101 and number <= I32_MOST:
+            bit, send.epoch = 2, <int32_t>number
+        elif name.at[1] == 115:
+            bit, send.sequence = 4, number
+        elif name.at[1] == 102:
+            bit, send.floor = 8, number
+        else:
+            return False
+    elif equals(name, b"again", 5) or equals(name, b"fwd", 3) or equals(name, b"fwdFrom", 7):
+        return False
+    else:  # a field that nobody here reads, if it is in order
+        return value.quoted or _boolean(value) or _number(value, -_I64_MOST, _I64_MOST, &number)
+    if fields.sequenced & bit:
+        return False
+    fields.sequenced |= bit
+    return True
+
+
+cdef bint _complete(Send* send, const Fields* fields) noexcept nogil:
+    """Whether a, b, e, f and g were there, and a whole sequence or none."""
+    send.numbered = fields.sequenced == 15
+    if fields.letters & 0b1110011 != 0b1110011:
+        return False
+    return send.floor <= send.sequence if send.numbered else not fields.sequenced
+
+
+cdef bint _binary_header(const uint8_t* at, const uint8_t* end, Send* send, Fields* fields) noexcept nogil:
+    """A whole header (`trimq.wire.header_binary`); False when it is not that of a plain send."""
+    cdef Value name, value
+    cdef uint32_t flag
+    if end - at < BINARY_FIXED or (<int>at[0] << 8 | at[1]) != CODE:
+        return False
+    flag = _u4(at + 9)
+    if flag & ~<uint32_t>ONEWAY or _u4(at + 13) or <Py_ssize_t>_u4(at + 17) != end - at - BINARY_FIXED:
+        return False
+    send.opaque, send.oneway = <int32_t>_u4(at + 5), flag == ONEWAY
+    value.quoted, value.escaped = True, False
+    at += BINARY_FIXED
+    while at < end:
+        if end - at < 6:
+            return False
+        name.at, name.size = at + 2, <Py_ssize_t>at[0] << 8 | at[1]
+        if end - at - 6 < name.size:
+            return False
+        at += 6 + name.size
+        value.at, value.size = at, _u4(at - 4)
+        if not 0 <= value.size <= end - at:
+            return False
+        at += value.size
+        if not value.size:  # equals a missing pair
+            continue
+        if not _is_ascii(name.at, name.size) or not (_is_properties(&name) or _is_ascii(value.at, value.size)):
+            return False
+        if equals(&name, b"topic", 5) or not _field(&name, &value, send, fields):  # "topic" selects the long names
+            return False
+    return True
+
+
+cdef const uint8_t* _json_fields(const uint8_t* at, const uint8_t* end, Send* send, Fields* fields) noexcept nogil:
     """The ext fields, from the opening brace on; returns what follows them, NULL when they are not plain."""
     cdef Value name, value
-    cdef int64_t number = 0
-    cdef uint32_t seen = 0, bit
-    cdef uint8_t letter
-    cdef uint32_t sequenced = 0
     if at == end or at[0] != 123:
         return NULL
-    at += 1
     while True:
-        at = scan_name(at, end, &name, ascii_only=True)
+        at = scan_name(at + 1, end, &name, ascii_only=True)
         if at == NULL:
             return NULL
-        at = scan_value(at, end, &value, ascii_only=True)
-        if at == NULL:
-            return NULL
-        if name.size == 1 and 97 <= name.at[0] <= 110:
-            letter = name.at[0]
-            bit = <uint32_t>1 << (letter - 97)
-            if seen & bit:
-                return NULL
-            seen |= bit
-            if letter == 105:  # i
-                if not value.quoted:
-                    return NULL
-                properties[0] = value
-            elif value.escaped or not value.size:
-                return NULL
-            elif letter == 98:  # b
-                if not value.quoted or value.size > TOPIC_MAX:
-                    return NULL
-                topic.at, topic.size = value.at, value.size
-            elif letter == 97 or letter == 99 or letter == 110:  # a, c, n
-                if not value.quoted:
-                    return NULL
-            elif letter == 107:  # k
-                if not _boolean(&value):
-                    return NULL
-            elif letter == 109:  # m
-                if not equals(&value, b"false", 5):
-                    return NULL
-            elif letter == 103:  # g
-                if not _number(&value, -_I64_MOST, _I64_MOST, &send.born_ms):
-                    return NULL
-            else:
-                if not _number(&value, I32_LEAST, I32_MOST, &number):
-                    return NULL
-                if letter == 101:  # e
-                    send.queue_id = <int32_t>number
-                elif letter == 102:  # f
-                    send.sys_flag = <int32_t>number
-                elif letter == 104:  # h
-                    send.text.flag = <int32_t>number
-                elif letter == 106:  # j
-                    send.reconsume_times = <int32_t>number
-        elif name.size == 3 and memcmp(name.at, b"pid", 3) == 0:
-            if sequenced & 1 or value.escaped or not _hex(&value, &send.pid):
-                return NULL
-            sequenced |= 1
-        elif name.size == 2 and name.at[0] == 112:  # pe, ps, pf
-            if value.escaped or not _number(&value, 0, _I64_MOST, &number):
-                return NULL
-            if name.at[1] == 101:
-                if sequenced & 2 or number > I32_MOST:
-                    return NULL
-                sequenced |= 2
-                send.epoch = <int32_t>number
-            elif name.at[1] == 115:
-                if sequenced & 4:
-                    return NULL
-                sequenced |= 4
-                send.sequence = number
-            elif name.at[1] == 102:
-                if sequenced & 8:
-                    return NULL
-                sequenced |= 8
-                send.floor = number
-            else:
-                return NULL
-        elif equals(&name, b"again", 5) or equals(&name, b"fwd", 3) or equals(&name, b"fwdFrom", 7):
-            return NULL
-        elif value.escaped or not (
-            value.quoted or _boolean(&value) or _number(&value, -_I64_MOST, _I64_MOST, &number)
-        ):
-            return NULL  # a field that nobody here reads, if it is in order
-        if at == end:
+        at = scan_value(at, end, &value, ascii_only=not _is_properties(&name))
+        if at == NULL or at == end or not _field(&name, &value, send, fields):
             return NULL
         if at[0] == 125:
-            break
+            return at + 1
         if at[0] != 44:
             return NULL
-        at += 1
-    # a, b, e, f and g have to be there.
-    if seen & 0b1110011 != 0b1110011:
-        return NULL
-    send.numbered = sequenced == 15
-    if sequenced and not send.numbered or send.numbered and send.floor > send.sequence:
-        return NULL
-    return at + 1
 
 
-cdef bint _header(const uint8_t* at, const uint8_t* end, Send* send, Slice* topic, Value* properties) noexcept nogil:
+cdef bint _json_header(const uint8_t* at, const uint8_t* end, Send* send, Fields* fields) noexcept nogil:
     """A whole header; False when it is not that of a plain send."""
     cdef Value name, value
     cdef int64_t number = 0
@@ -412,7 +462,7 @@ cdef bint _header(const uint8_t* at, const uint8_t* end, Send* send, Slice* topi
             if seen & 1:
                 return False
             seen |= 1
-            at = _fields(at, end, send, topic, properties)
+            at = _json_fields(at, end, send, fields)
             if at == NULL:
                 return False
         else:
@@ -463,8 +513,8 @@ cdef object _key_of(const Text* text, bytes topic, int32_t reconsume_times, care
 # -- the run ----------------------------------------------------------------------------------------------------------
 
 cdef class SendRun:
-    """The plain sends at the beginning of a list of frames, all alike in two things: whether their producer numbers
-    them, and whether it waits for answers."""
+    """The plain sends at the beginning of a list of frames, all alike in three things: the form of their headers,
+    whether their producer numbers them, and whether it waits for answers."""
 
     cdef list _frames
     cdef Send* _sends
@@ -472,6 +522,7 @@ cdef class SendRun:
     cdef readonly list topics
     cdef readonly Py_ssize_t count
     cdef readonly bint numbered
+    cdef readonly int serialize
     cdef bint _oneway
     cdef bytes _stamp
 
@@ -515,29 +566,34 @@ cdef class SendRun:
         cdef Send* send = &self._sends[self.count]
         cdef const uint8_t* data = <const uint8_t*>PyBytes_AS_STRING(frame)
         cdef Py_ssize_t size = PyBytes_GET_SIZE(frame), header = _header_size(frame)
-        cdef Slice topic
-        cdef Value properties
+        cdef Fields fields
         cdef Py_ssize_t taken
+        cdef bint plain
         if header <= 0:
             return NULL
-        properties.at, properties.size, properties.escaped = data, 0, False
+        fields.properties.at, fields.properties.size, fields.properties.escaped = data, 0, False
+        fields.letters = fields.sequenced = 0
         send.queue_id = send.sys_flag = send.text.flag = send.reconsume_times = 0
         send.oneway = False
-        if not _header(data + 4, data + 4 + header, send, &topic, &properties):
+        if data[0] == BINARY:
+            plain = _binary_header(data + 4, data + 4 + header, send, &fields)
+        else:
+            plain = _json_header(data + 4, data + 4 + header, send, &fields)
+        if not plain or not _complete(send, &fields):
             return NULL
         send.text.body, send.text.body_size = data + 4 + header, size - 4 - header
         if send.text.body_size > body_max:
             return NULL
-        taken = _unescaped(&properties, text)
-        if not 0 <= taken <= PROPERTIES_MAX or _special(text, taken):
+        taken = _unescaped(&fields.properties, text)
+        if not 0 <= taken <= PROPERTIES_MAX or _special(text, taken) or not _is_utf8(text, taken):
             return NULL
         send.text.properties, send.text.properties_size = text, taken
         _find_unique(&send.text, send.numbered, PyBytes_GET_SIZE(self._stamp))
-        if self.count and (send.numbered != self.numbered or send.oneway != self._oneway):
+        if self.count and (send.numbered != self.numbered or send.oneway != self._oneway or data[0] != self.serialize):
             return NULL
-        self.numbered, self._oneway = send.numbered, send.oneway
-        send.topic = self._topic(&topic)
-        send.record_size = LEAST + topic.size + send.text.body_size + taken + send.text.added
+        self.numbered, self._oneway, self.serialize = send.numbered, send.oneway, data[0]
+        send.topic = self._topic(&fields.topic)
+        send.record_size = LEAST + fields.topic.size + send.text.body_size + taken + send.text.added
         return text + taken
 
     cdef int32_t _topic(self, Slice* topic) except -1:
@@ -616,22 +672,26 @@ cdef class SendRun:
             number += 1
         return number
 
-    def pack(self, Py_ssize_t first, Py_ssize_t end, list tids, list multi_tags, list ids, bytes born_host,
+    def pack(self, Py_ssize_t first, Py_ssize_t end, list tids, list multi_tags, list ids, list born_hosts,
              int64_t position, dict ends, next_offset, int64_t store_ms, bytes store_host):
         """The records of these sends, back to back from `position` on, and the place of each: queue id, offset, position.
 
         `tids` and `multi_tags`: the id of each topic, and whether it is for messages of several tags. `ids` for those
-        that have none. `ends`: queue key → next offset, filled here; where it has none `next_offset` is asked.
+        that have none. `born_hosts`: one for each send of the run. `ends`: queue key → next offset, filled here; where
+        it has none `next_offset` is asked.
         """
         self._check(first, end)
+        if len(born_hosts) < end:
+            raise ValueError("a send without a born host")
         cdef list made = [None] * (end - first), places = [None] * (end - first)
         cdef Py_ssize_t number, taken = 0
         cdef int32_t multi = MULTI_TAGS
         cdef Send* send
         cdef Head head
         cdef bytes record
-        _begin(&head, born_host, store_ms, store_host, self._stamp)
         for number in range(first, end):
+            born_host = born_hosts[number]
+            _begin(&head, born_host, store_ms, store_host, self._stamp)
             send = &self._sends[number]
             key = <int64_t>tids[send.topic] << 16 | send.queue_id
             offset = ends.get(key)
@@ -659,7 +719,7 @@ cdef class SendRun:
                 bytes before_opaque, bytes after):
         """The frames that answer placed sends with success, and their opaques; nothing for oneway sends.
 
-        The five texts are the constant parts of the header, in order.
+        The five texts are the constant parts of the header (`trimq.wire.responses.send_response_parts`).
         """
         self._check(first, end)
         cdef Py_ssize_t most = (
@@ -680,17 +740,20 @@ cdef class SendRun:
                 if send.oneway:
                     continue
                 begin = to
-                to = _add(begin + 8, before_id)
-                to = _add_hex(to, send.position)
-                to = _add(to, before_queue)
-                to = _decimal(to, send.queue_id)
-                to = _add(to, before_offset)
-                to = _decimal(to, send.queue_offset)
-                to = _add(to, before_opaque)
-                to = _decimal(to, send.opaque)
-                to = _add(to, after)
+                to = _add_hex(_add(begin + 8, before_id), send.position)
+                if self.serialize == BINARY:
+                    to = _add_sized(_add(to, before_queue), send.queue_id)
+                    to = _add_sized(_add(to, before_offset), send.queue_offset)
+                    to = _add(to, after)
+                    _put4(begin + 8 + 5, <uint32_t>send.opaque)
+                    _put4(begin + 8 + 17, <uint32_t>(to - begin - 8 - BINARY_FIXED))
+                else:
+                    to = _decimal(_add(to, before_queue), send.queue_id)
+                    to = _decimal(_add(to, before_offset), send.queue_offset)
+                    to = _decimal(_add(to, before_opaque), send.opaque)
+                    to = _add(to, after)
                 _put4(begin, <uint32_t>(to - begin - 4))
-                _put4(begin + 4, <uint32_t>(to - begin - 8))
+                _put4(begin + 4, <uint32_t>(self.serialize << 24 | (to - begin - 8)))
                 opaques.append(send.opaque)
             return PyBytes_FromStringAndSize(<const char*>frames, to - frames), opaques
         finally:
@@ -719,6 +782,13 @@ cdef inline uint8_t* _add(uint8_t* to, bytes text) noexcept:
     return to + PyBytes_GET_SIZE(text)
 
 
+cdef inline uint8_t* _add_sized(uint8_t* to, int64_t value) noexcept:
+    """A number as the value of a binary pair."""
+    cdef uint8_t* end = _decimal(to + 4, value)
+    _put4(to, <uint32_t>(end - to - 4))
+    return end
+
+
 cdef inline uint8_t* _add_hex(uint8_t* to, uint64_t value) noexcept:
     cdef const char* digits = b"0123456789ABCDEF"
     cdef int at
@@ -728,12 +798,12 @@ cdef inline uint8_t* _add_hex(uint8_t* to, uint64_t value) noexcept:
 
 
 cdef Py_ssize_t _header_size(bytes frame) except -2:
-    """Of a frame with a JSON header that may be as long as it says; -1 for another."""
+    """Of a frame with a JSON or binary header that may be as long as it says; -1 for another."""
     cdef const uint8_t* data = <const uint8_t*>PyBytes_AS_STRING(frame)
     cdef uint32_t word
-    if PyBytes_GET_SIZE(frame) < 4:
+    if PyBytes_GET_SIZE(frame) < 4 or data[0] > BINARY:
         return -1
-    word = _u4(data)
+    word = _u4(data) & 0xFFFFFF
     if word > 0x10000 or <Py_ssize_t>word > PyBytes_GET_SIZE(frame) - 4:
         return -1
     return word

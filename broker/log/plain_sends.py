@@ -105,11 +105,11 @@ class PlainSends:
             end = run.fitting(done, batch.cost, batch.limit, capacity, RECORD_BYTES, RUN_BYTES)
             end = min(count, max(end, done + 1))  # what is too large for company has a batch of its own
             ids = self._sends.ids.new_ids(run.without_id(done, end))
-            pack = partial(run.pack, done, end, tids, multi_tags, ids, born_host)
+            pack = partial(run.pack, done, end, tids, multi_tags, ids, [born_host] * end)
             places = self._sends.place_run(term, batch, pack, numbers[done:end], keys[done:end])
-            frames, opaques = run.responses(done, end, *self._leader_term.responses.parts)
+            frames, opaques = run.responses(done, end, *self._leader_term.responses.parts[run.serialize])
             if opaques:
-                response = RunResponse(reply, opaques, is_trimq=run.numbered)
+                response = RunResponse(reply, opaques, run.serialize, is_trimq=run.numbered)
                 batch.responses.append((response, frames))
                 if not run.numbered:
                     term.unheard.add(places[0][2], batch.at, response)

@@ -100,10 +100,11 @@ class Response:
 
 @dataclass(slots=True)
 class RunResponse:
-    """Where the answers to a run of sends go, all of one connection and with JSON headers."""
+    """Where the answers to a run of sends go, all of one connection and with one form of header."""
 
     reply: ReplyTo
     opaques: Sequence[int]
+    serialize: int
     is_trimq: bool
     responded_ms: int | None = None
     """As in `Response`."""
@@ -193,8 +194,11 @@ class SendResponses:
         self._store_host = store_host
         self._region = region
         self._trace_on = trace_on
-        self.parts = send_response_parts(self._prefix, region, trace_on=trace_on)
-        """Constant header fields of a plain send's answer, prepared once for a batch of answers."""
+        self.parts = [
+            send_response_parts(self._prefix, region, trace_on=trace_on, serialize=serialize)
+            for serialize in (SerializeType.JSON, SerializeType.ROCKETMQ)
+        ]
+        """The constant parts of a plain send's response, by serialize type."""
 
     def stored(
         self,
@@ -284,7 +288,7 @@ def _one_by_one(responses: Iterable[tuple[Response | RunResponse, bytes]]) -> It
         at = 0
         for opaque in response.opaques:
             end = at + 4 + int.from_bytes(frame[at : at + 4], "big")
-            yield Response(response.reply, opaque, SerializeType.JSON, is_trimq=response.is_trimq), frame[at:end]
+            yield Response(response.reply, opaque, response.serialize, is_trimq=response.is_trimq), frame[at:end]
             at = end
 
 

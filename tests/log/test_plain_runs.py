@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import json
 import random
+import struct
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
@@ -39,6 +41,7 @@ from trimq.errors import ProtocolError
 from trimq.message import properties
 from trimq.message.batch import BatchElement, encode_batch
 from trimq.message.record import unpack_record
+from trimq.wire import header_binary
 from trimq.wire.command import Command
 from trimq.wire.header_json import json_text
 from trimq.wire.requests import decode_send
@@ -154,11 +157,16 @@ def put_topics(replica: Replica) -> None:
 # -- frames -----------------------------------------------------------------------------------------------------------
 
 
+FORMS = ("utf8", "escaped", "binary")
+"""Of a header: JSON as Java writes it, JSON in ASCII, and the ROCKETMQ form."""
+
+
 def frame(
     ext: dict[str, object] | None = None,
     *,
     body: bytes = b"body",
     top: dict[str, object] | None = None,
+    form: str = "utf8",
     **fields: object,
 ) -> bytes:
     """A send as Java writes it, with these ext fields and header fields instead; None leaves one out."""
@@ -176,7 +184,14 @@ def frame(
         "version": 453,
         **(top or {}),
     }
-    text = json.dumps({k: v for k, v in header.items() if v is not None}, separators=(",", ":")).encode()
+    given = {key: value for key, value in header.items() if value is not None}
+    if form == "binary":
+        with suppress(struct.error, KeyError, AttributeError):  # values that only JSON can hold
+            texts = {key: str(value) for key, value in given["extFields"].items()}
+            fixed = given["code"], given["opaque"], given["flag"], given["version"]
+            raw = header_binary.encode_header(*fixed, 0, given.get("remark", ""), texts)
+            return (1 << 24 | len(raw)).to_bytes(4, "big") + raw + body
+    text = json.dumps(given, separators=(",", ":"), ensure_ascii=form == "escaped").encode(errors="surrogatepass")
     return len(text).to_bytes(4, "big") + text + body
 
 
@@ -194,6 +209,8 @@ ODD: tuple[Callable[[random.Random], dict[str, object]], ...] = (
     lambda rng: {"i": rng.choice(["", "A\x01", "\x01\x02", "KEYS\x01a b\x02TAGS\x01t", "ä\x01ö\x02"])},
     lambda rng: {"i": "q\x01\"\\/\b\f\n\r\t\x02"},
     lambda rng: {"i": rng.choice([f"UNIQ_KEY\x01M\x02{mark.decode()}\x01x" for mark in properties.MARKS])},
+    lambda rng: {"i": "TAGS\x01" + rng.choice(["\ud800", "\udc00", "\ud800x", "\udc00\ud800", "\x7f\x00\uffff"])},
+    lambda rng: {"topic": "tags"},
     lambda rng: {"i": "x\x01POP_CK\x01y"},
     lambda rng: {"i": rng.choice(["DELAY\x013\x02", "TRAN_MSG\x01true\x02", "x\x01DELAYED\x02"])},
     lambda rng: {"i": "REPLY_TO_CLIENT\x01c\x02"},
@@ -247,15 +264,17 @@ def frames(rng: random.Random, count: int) -> Iterator[bytes]:
     """Mostly plain sends: foreign ones with and without ids, some repeated, and those of two clients that number."""
     numbers = {"00000000000000a1": 0, "00000000000000B2": 0}
     made: list[bytes] = []
-    kind = 0.0
+    kind, form = 0.0, FORMS[0]
     for number in range(count):
         if rng.random() < 0.1:
             kind = rng.random()
+        if rng.random() < 0.1:
+            form = rng.choice(FORMS)
         body = rng.randbytes(rng.choice([0, 1, 30, 700, 3_000, 3_001]) if rng.random() < 0.2 else 20)
         ext: dict[str, object] = {"b": rng.choice(["orders", "orders", "tags"]), "e": str(rng.randrange(2))}
         top: dict[str, object] = {"opaque": 1_000 + number}
         if kind < 0.35:
-            ext["i"] = properties.format({"UNIQ_KEY": f"ID{rng.randrange(10**9)}", "TAGS": rng.choice("ab")})
+            ext["i"] = properties.format({"UNIQ_KEY": f"ID{rng.randrange(10**9)}", "TAGS": rng.choice("abé单😀")})
         elif kind < 0.6:
             pid = rng.choice(list(numbers))
             skip = rng.random()
@@ -281,7 +300,7 @@ def frames(rng: random.Random, count: int) -> Iterator[bytes]:
             top |= rng.choice(ODD_TOP)(rng)
         if made and rng.random() < 0.08:
             yield rng.choice(made[-20:])
-        made.append(frame(ext, body=body, top=top))
+        made.append(frame(ext, body=body, top=top, form=form))
         yield made[-1]
 
 
@@ -326,11 +345,25 @@ def test_a_run_equals_its_sends_one_by_one(seed: int) -> None:
     assert many.batches > 5
 
 
+@pytest.mark.parametrize("form", FORMS)
+def test_every_form_of_header_and_all_of_unicode_are_plain(form: str) -> None:
+    text = "TAGS\x01订单\x02KEYS\x01\x7f\x80 \u07ff\u0800 \ud7ff\ue000 \uffff\U00010000 \U0010ffff\x02"
+    both = [Server(runs=False), Server(runs=True)]
+    for server in both:
+        server.serve([frame({"i": text}, top={"opaque": -number}, form=form) for number in range(12)])
+        server.replica.flush()
+    assert both[0].state() == both[1].state()
+    assert both[1].taken == 12
+    assert all(record.properties.startswith(text.encode()) for record in both[1].replica.records())
+
+
+@pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("outcome", [LOST, UNKNOWN, SHORT])
-def test_every_send_of_a_run_hears_what_became_of_it(outcome: WriteOutcome) -> None:
+def test_every_send_of_a_run_hears_what_became_of_it(outcome: WriteOutcome, form: str) -> None:
     both = [Server(runs=False), Server(runs=True)]
     given = [
-        frame({"e": str(number % 4)}, top={"opaque": number, "flag": 2 if number == 3 else 0}) for number in range(9)
+        frame({"e": str(number % 4)}, top={"opaque": number, "flag": 2 if number == 3 else 0}, form=form)
+        for number in range(9)
     ]
     for server in both:
         server.serve(given)
@@ -461,7 +494,7 @@ def test_what_is_taken_for_plain_is_what_the_decoder_reads() -> None:
             assert header.queue_id < 0
             continue
         ids = ["0" * 32] * run.without_id(0, 1)
-        (raw,), _ = run.pack(0, 1, [1], [False], ids, bytes(8), 1_000, {}, lambda key: 5, 1, bytes(8))
+        (raw,), _ = run.pack(0, 1, [1], [False], ids, [bytes(8)], 1_000, {}, lambda key: 5, 1, bytes(8))
         record = unpack_record(raw)
         assert record.properties.startswith(header.properties.encode())
         assert (record.queue_id, record.flag, record.born_ms, record.reconsume_times, bytes(record.body)) == (

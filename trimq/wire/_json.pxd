@@ -69,13 +69,36 @@ cdef inline const uint8_t* scan_value(
     value.size = at - value.at
     return at if value.size else NULL
 
+cdef inline int _code_unit(const uint8_t* at, const uint8_t* end) noexcept nogil:
+    """The value of four hex digits; -1 when they are not there."""
+    cdef int digit, unit = 0
+    if end - at < 4:
+        return -1
+    for digit in range(4):
+        if 48 <= at[digit] <= 57:
+            unit = unit << 4 | (at[digit] - 48)
+        elif 97 <= at[digit] | 32 <= 102:
+            unit = unit << 4 | ((at[digit] | 32) - 87)
+        else:
+            return -1
+    return unit
+
+cdef inline uint8_t* _put_utf8(uint8_t* to, int point) noexcept nogil:
+    cdef int more = (point > 0x7F) + (point > 0x7FF) + (point > 0xFFFF)
+    to[0] = (0xFF80 >> more | point >> 6 * more) & 0xFF if more else point
+    while more:
+        more -= 1
+        to += 1
+        to[0] = 0x80 | point >> 6 * more & 0x3F
+    return to + 1
+
 cdef inline uint8_t* unescape(const uint8_t* at, const uint8_t* end, uint8_t* to) noexcept nogil:
-    """Write what the inside of a JSON string means; returns the end of it, NULL for escapes beyond ASCII.
+    """Decode the inside of a JSON string to UTF-8, which is never longer; returns its end, NULL for a bad escape.
 
     There is something after each backslash: whoever found the closing quote has seen to it.
     """
     cdef uint8_t c
-    cdef int digit, unit
+    cdef int point, low
     while at < end:
         c = at[0]
         at += 1
@@ -83,21 +106,18 @@ cdef inline uint8_t* unescape(const uint8_t* at, const uint8_t* end, uint8_t* to
             c = at[0]
             at += 1
             if c == 117:  # u
-                if end - at < 4:
+                point = _code_unit(at, end)
+                if point < 0 or 0xDC00 <= point <= 0xDFFF:
                     return NULL
-                unit = 0
-                for digit in range(4):
-                    c = at[digit] | 32
-                    if 48 <= at[digit] <= 57:
-                        unit = unit << 4 | (at[digit] - 48)
-                    elif 97 <= c <= 102:
-                        unit = unit << 4 | (c - 87)
-                    else:
-                        return NULL
-                if unit > 127:
-                    return NULL
-                c = <uint8_t>unit
                 at += 4
+                if 0xD800 <= point <= 0xDBFF:
+                    low = _code_unit(at + 2, end) if end - at >= 6 and at[0] == 92 and at[1] == 117 else -1
+                    if not 0xDC00 <= low <= 0xDFFF:
+                        return NULL
+                    point = 0x10000 + ((point - 0xD800) << 10 | (low - 0xDC00))
+                    at += 6
+                to = _put_utf8(to, point)
+                continue
             elif c == 110:
                 c = 10
             elif c == 116:

@@ -92,9 +92,21 @@ def encode_send_response(
     return _WORDS.pack(len(header) + 4, len(header)) + header
 
 
-def send_response_parts(id_prefix: str, region: str, *, trace_on: bool) -> tuple[bytes, bytes, bytes, bytes, bytes]:
-    """What stands in the JSON header of `encode_send_response` before, between and after the four values of a plain
-    answer: the last 16 digits of the id (which begins with `id_prefix`), queue id, queue offset, opaque."""
+def send_response_parts(
+    id_prefix: str, region: str, *, trace_on: bool, serialize: int = 0
+) -> tuple[bytes, bytes, bytes, bytes, bytes]:
+    """The constant parts of a JSON or binary header of `encode_send_response`, around the four values that vary: the
+    last 16 digits of the id (which begins with `id_prefix`), queue id, queue offset, opaque.
+
+    In a binary header the two numbers also need their lengths, and the first part has room for the opaque and for the
+    length of all pairs.
+    """
+    if serialize != 0:
+        msg_id = id_prefix + "0" * 16
+        header = encode_send_response(0, serialize, msg_id, 0, 0, region=region, trace_on=trace_on)[8:]
+        before_id, _, rest = header.partition(msg_id.encode())
+        to_queue, to_offset, end = rest.split(b"\0\0\0\x010", 2)
+        return before_id + id_prefix.encode(), to_queue, to_offset, b"", end
     begin, to_region, to_id, to_queue, to_offset, to_more, to_opaque, end = _BETWEEN.split(_SEND)
     before_id = b"".join((begin, b"0", to_region, _region(region, trace_on), to_id, id_prefix.encode()))
     return before_id, to_queue, to_offset, to_more + to_opaque, end
