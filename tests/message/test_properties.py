@@ -79,3 +79,15 @@ def test_nothing_changes_when_there_is_nothing_to_take_away() -> None:
 
 def test_reserved_names_are_known() -> None:
     assert {"TAGS", "KEYS", "UNIQ_KEY", "__CRC32#"} <= properties.RESERVED
+
+
+@given(
+    st.lists(st.sampled_from([b"A", b"AB", b"\x01", b"\x02", b"A\x01", b"\xe4\xb8", b"\xad"]), max_size=16).map(
+        b"".join
+    )
+)
+def test_the_compiled_functions_equal_the_plain_ones(raw: bytes) -> None:
+    assert get(raw, b"A") == properties.get_plainly(raw, b"A")
+    assert without(raw, b"A", b"B") == properties.without_plainly(raw, b"A", b"B")
+    for form in (raw, memoryview(raw), raw.decode(errors="surrogateescape")):
+        assert list(parse(form).items()) == list(properties.parse_plainly(form).items())

@@ -105,7 +105,9 @@ def test_it_follows_no_length_that_is_wrong(data: bytes, draw: st.DataObject) ->
 def test_ordinary_records_are_walked_by_the_compiled_one() -> None:
     rows = [record(queue_offset=n, position=100 * n, properties=b"TAGS\x01a\x02KEYS\x01x y\x02") for n in range(100)]
     assert fast(b"".join(rows)) is not None
-    assert fast(record(topic=TIMER_TOPIC)) is None
+    timed = record(topic=TIMER_TOPIC, properties=b"TAGS\x01a\x02TIMER_OUT_MS\x011700000000000\x02")
+    mixed = rows[0] + timed + rows[1]
+    assert fast(mixed) == walk_carefully(mixed, TOPICS.__getitem__)
     assert fast(record(born_host=V6)) is None
 
 

@@ -15,6 +15,15 @@ def walk(
 ) -> tuple[Any, ...] | None:
     """The fields of `Columns`, or None when the careful walk has to say what is there."""
 
+def get_property(raw: bytes, name: bytes) -> bytes | None:
+    """See `trimq.message.properties.get_plainly`."""
+
+def without_properties(raw: bytes, *names: bytes) -> bytes:
+    """See `trimq.message.properties.without_plainly`."""
+
+def parse_properties(raw: str | bytes | memoryview) -> dict[str, str]:
+    """See `trimq.message.properties.parse_plainly`."""
+
 IdTable: Any
 """See `broker.metadata.id_window.PlainIdTable`."""
 

@@ -3,11 +3,13 @@
 
 `walk` is what dispatch takes out of an entry (`broker.store.dispatch`), `IdTable` holds the id window
 (`broker.metadata.id_window`), `sorted_hashes` and `sorted_entries` order the key index (`broker.store.key_index`).
-`split_frames` runs ahead of `trimq.wire.frame`. Every length is checked before it is followed.
+`split_frames` runs ahead of `trimq.wire.frame`; `get_property`, `without_properties` and `parse_properties` stand in for
+the functions of `trimq.message.properties`. Every length is checked before it is followed.
 """
 
 from cpython cimport array
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
+from cpython.unicode cimport PyUnicode_DecodeUTF8
 from libc.stdint cimport int32_t, int64_t, uint32_t, uint64_t, uint8_t
 from libc.stdlib cimport qsort
 from libc.string cimport memchr, memcmp, memcpy, memset
@@ -99,10 +101,119 @@ cdef void _values(const uint8_t* raw, Py_ssize_t size, Slice* tag, Slice* unique
         raw = stop + 1
 
 
+cdef inline const uint8_t* _item_end(const uint8_t* at, const uint8_t* end) noexcept nogil:
+    cdef const uint8_t* stop = <const uint8_t*>memchr(at, 2, end - at)
+    return end if stop == NULL else stop
+
+
+cdef inline bint _is_named(const uint8_t* at, const uint8_t* stop, const char* name, Py_ssize_t size) noexcept nogil:
+    return stop - at > size and at[size] == 1 and memcmp(at, name, size) == 0
+
+
+cdef Slice _value(const uint8_t* at, Py_ssize_t size, const char* name, Py_ssize_t name_size) noexcept nogil:
+    """The last value of a property that is not empty; its size is 0 if there is none."""
+    cdef const uint8_t* end = at + size
+    cdef const uint8_t* stop
+    cdef Slice found
+    found.at, found.size = NULL, 0
+    while at < end:
+        stop = _item_end(at, end)
+        if stop - at > name_size + 1 and _is_named(at, stop, name, name_size):
+            found.at, found.size = at + name_size + 1, stop - at - name_size - 1
+        at = stop + 1
+    return found
+
+
+cdef int64_t _due_time(const uint8_t* raw, Py_ssize_t size) noexcept nogil:
+    """Agrees with `broker.store.key_index.due_time`."""
+    cdef Slice text = _value(raw, size, b"TIMER_OUT_MS", 12)
+    cdef int64_t due = 0
+    cdef Py_ssize_t at
+    if text.size > 18:
+        return 0
+    for at in range(text.size):
+        if not 48 <= text.at[at] <= 57:
+            return 0
+        due = due * 10 + text.at[at] - 48
+    return due
+
+
+cdef inline bytes _as_bytes(raw):
+    return <bytes>raw if type(raw) is bytes else bytes(memoryview(raw))
+
+
+def get_property(raw, bytes name not None):
+    """The value of one property as it is stored, or None."""
+    cdef bytes data = _as_bytes(raw)
+    cdef Slice found = _value(<const uint8_t*>PyBytes_AS_STRING(data), len(data), PyBytes_AS_STRING(name), len(name))
+    return PyBytes_FromStringAndSize(<const char*>found.at, found.size) if found.size else None
+
+
+cdef bint _is_any(const uint8_t* at, const uint8_t* stop, tuple names) except -1:
+    cdef bytes name
+    for name in names:
+        if _is_named(at, stop, name, len(name)):
+            return True
+    return False
+
+
+def without_properties(raw, *names):
+    """The string without these properties; everything else stays as it is."""
+    cdef bytes data = _as_bytes(raw), kept
+    cdef const uint8_t* begin = <const uint8_t*>PyBytes_AS_STRING(data)
+    cdef const uint8_t* end = begin + len(data)
+    cdef const uint8_t* at = begin
+    cdef const uint8_t* stop
+    cdef Py_ssize_t size = 0
+    cdef bint found = False
+    while at < end:
+        stop = _item_end(at, end)
+        if _is_any(at, stop, names):
+            found = True
+        elif stop > at:
+            size += stop - at + 1
+        at = stop + 1
+    if not found:
+        return raw
+    kept = PyBytes_FromStringAndSize(NULL, size)
+    cdef char* to = PyBytes_AS_STRING(kept)
+    at = begin
+    while at < end:
+        stop = _item_end(at, end)
+        if stop > at and not _is_any(at, stop, names):
+            memcpy(to, at, stop - at)
+            to[stop - at] = 2
+            to += stop - at + 1
+        at = stop + 1
+    return kept
+
+
+def parse_properties(raw):
+    """All pairs. Bytes that are not UTF-8 become replacement characters."""
+    cdef bint text = isinstance(raw, str)
+    cdef bytes data = raw.encode("utf-8", "surrogatepass") if text else _as_bytes(raw)
+    cdef const char* errors = b"replace"
+    cdef const uint8_t* at = <const uint8_t*>PyBytes_AS_STRING(data)
+    cdef const uint8_t* end = at + len(data)
+    cdef const uint8_t* stop
+    cdef const uint8_t* mark
+    cdef dict pairs = {}
+    if text:
+        errors = b"surrogatepass"
+    while at < end:
+        stop = _item_end(at, end)
+        mark = <const uint8_t*>memchr(at, 1, stop - at)
+        if mark != NULL and at < mark < stop - 1:
+            name = PyUnicode_DecodeUTF8(<char*>at, mark - at, <char*>errors)
+            pairs[name] = PyUnicode_DecodeUTF8(<char*>mark + 1, stop - mark - 1, <char*>errors)
+        at = stop + 1
+    return pairs
+
+
 def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
     """The fields of `Columns`, or None when the careful walk has to say what is there.
 
-    It knows ordinary records only: first layout, IPv4 hosts, a topic that is known, not the timer topic.
+    It knows ordinary records only: first layout, IPv4 hosts, a topic that is known.
     """
     cdef const uint8_t[::1] view = records
     cdef Py_ssize_t total = view.shape[0]
@@ -155,6 +266,7 @@ def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
     cdef uint64_t store_ms = 0
     cdef uint32_t seed = 0, second
     cdef int32_t queue_id
+    cdef bint timed = False
     coded.at, coded.size = NULL, 0
     at = 0
     while at < total:
@@ -165,8 +277,7 @@ def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
         if topic_size != known_size or memcmp(data + topic_at, known, topic_size) != 0:
             known, known_size = data + topic_at, topic_size
             topic = PyBytes_FromStringAndSize(<const char*>known, topic_size)
-            if topic == timer_topic:
-                return None
+            timed = topic == timer_topic
             try:
                 tid = topic_id(topic)
             except KeyError:
@@ -180,7 +291,10 @@ def walk(records, topic_id, key_seed, code_of, bytes timer_topic):
         if queue_id < 0 or queue_id > 0xFFFF or offset < 0 or position < 0 or <int64_t>store_ms < 0:
             return None
         _values(data + props_at, at + size - props_at, &tag, &unique, &keys)
-        if not tag.size:
+        if timed:
+            code = _due_time(data + props_at, at + size - props_at)
+            tag.size = 0  # the next record's tag must not be taken for known
+        elif not tag.size:
             code = 0
         elif tag.size != coded.size or memcmp(tag.at, coded.at, tag.size) != 0:
             code = code_of(PyBytes_FromStringAndSize(<const char*>tag.at, tag.size))

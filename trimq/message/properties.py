@@ -159,7 +159,7 @@ MAX_BYTES: Final = 32767
 """The longest property string a record can hold."""
 
 
-def parse(raw: str | bytes | memoryview) -> dict[str, str]:
+def parse_plainly(raw: str | bytes | memoryview) -> dict[str, str]:
     """All pairs. Bytes that are not UTF-8 become replacement characters: a reader must get on."""
     text = raw if isinstance(raw, str) else bytes(raw).decode("utf-8", "replace")
     pairs: dict[str, str] = {}
@@ -185,7 +185,7 @@ def format(pairs: Mapping[str, str]) -> str:
     return "".join(parts)
 
 
-def get(raw: bytes, name: bytes) -> bytes | None:
+def get_plainly(raw: bytes, name: bytes) -> bytes | None:
     """The value of one property as it is stored, or None; agrees with `parse`."""
     key = name + b"\x01"
     if key not in raw:
@@ -229,7 +229,7 @@ def annotated(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
     return raw
 
 
-def without(raw: bytes, *names: bytes) -> bytes:
+def without_plainly(raw: bytes, *names: bytes) -> bytes:
     """The string without these properties; everything else stays as it is."""
     heads = _heads(names)
     items = raw.split(b"\x02")
@@ -259,3 +259,11 @@ def priority_of(found: Mapping[str, str]) -> int | None:
     """The priority that these properties name; None also for what is no number from 0 on."""
     text = found.get(PRIORITY, "")
     return int(text) if text.isascii() and text.isdigit() and len(text) <= 10 else None
+
+
+try:
+    from trimq.message._fast import get_property as get
+    from trimq.message._fast import parse_properties as parse
+    from trimq.message._fast import without_properties as without
+except ImportError:  # installed without a compiler
+    get, parse, without = get_plainly, parse_plainly, without_plainly
