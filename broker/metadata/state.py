@@ -28,6 +28,7 @@ from broker.metadata.offsets import Offsets
 from broker.metadata.pop import PopTable
 from broker.metadata.producers import Producers, SequenceRun, pack_positions
 from broker.metadata.settings import ProgressTable, SettingsTable
+from broker.metadata.snapshot_encoding import encode_snapshot
 from broker.metadata.tables import Applied
 from broker.metadata.timers import Timers
 from broker.metadata.topics import Topics
@@ -345,7 +346,7 @@ _ENCODERS: Mapping[str, Callable[[Mapping[str, Any]], dict[str, Any]]] = {
 
 
 def _encode(head: Mapping[str, Any], flat: Mapping[str, Any]) -> bytes:
-    return cbor2.dumps({**head, **{name: _ENCODERS[name](flat[name]) for name in flat}}, canonical=True)
+    return encode_snapshot({**head, **{name: _ENCODERS[name](flat[name]) for name in flat}})
 
 
 def run_of(op: ops.ProducerRun, queue_id: int, offset: int, positions: Sequence[int]) -> SequenceRun:

@@ -95,7 +95,7 @@ class Timers:
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
         return {
             "queues": [[queue, *done] for queue, done in flat["queues"].items()],
-            "cancelled": [list(place) for place in flat["cancelled"]],
+            "cancelled": flat["cancelled"],
         }
 
     def restore(self, data: Mapping[str, Any]) -> None:

@@ -12,9 +12,14 @@ about 200 bytes for each open half message (`OPEN_MAX` at most: senders are refu
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Mapping, MutableMapping, Sequence
 from enum import IntEnum
-from typing import Any, ClassVar, Final, NamedTuple
+from itertools import takewhile
+from typing import Any, ClassVar, Final, cast
+
+from msgspec import Struct
+from msgspec.structs import astuple, replace
 
 from broker.metadata.op_fields import (
     Encodable,
@@ -22,6 +27,7 @@ from broker.metadata.op_fields import (
     NaturalOrNone,
     QueueNumber,
 )
+from broker.metadata.snapshot_encoding import Rows
 
 __all__ = ["ENDED_MAX", "OPEN_MAX", "End", "Ended", "Half", "HalfChecked", "HalfEnd", "OpenHalf", "Transactions"]
 
@@ -67,8 +73,8 @@ class HalfChecked(Encodable, frozen=True):
     offsets: Sequence[Natural]
 
 
-class OpenHalf(NamedTuple):
-    """An undecided half message."""
+class OpenHalf(Struct, frozen=True, gc=False):
+    """An undecided half message. Untracked, so that a million of them do not lengthen a garbage collection."""
 
     position: int
     begun_ms: int
@@ -79,7 +85,7 @@ class OpenHalf(NamedTuple):
     """Log time of the newest check."""
 
 
-class Ended(NamedTuple):
+class Ended(Struct, frozen=True, gc=False):
     """A decided one, and where the message lies that came of it (offset -1: none)."""
 
     end: End
@@ -98,7 +104,8 @@ class Transactions:
     ) -> None:
         self._forgets = ended is None
         self.open: MutableMapping[int, OpenHalf] = {} if open is None else open
-        self.ended: MutableMapping[int, Ended] = {} if ended is None else ended
+        self.ended: MutableMapping[int, Ended] = OrderedDict() if ended is None else ended
+        """Not a dict, whose first key takes longer to find with every key that is removed before it."""
 
     def apply(self, op: Half | HalfEnd | HalfChecked, log_time: int) -> None:
         """Change the table as `op` says."""
@@ -115,7 +122,14 @@ class Transactions:
                 for offset in offsets:
                     half = self.open.get(offset)
                     if half is not None:
-                        self.open[offset] = half._replace(checks=half.checks + 1, checked_ms=log_time)
+                        self.open[offset] = replace(half, checks=half.checks + 1, checked_ms=log_time)
+
+    def opened_after(self, offset: int) -> list[int]:
+        """The offsets above this one that are undecided, ascending. For the applied table."""
+        if offset < 0:
+            return list(self.open)
+        newest_first = reversed(cast("dict[int, OpenHalf]", self.open))
+        return list(takewhile(offset.__lt__, newest_first))[::-1]
 
     def oldest_position(self) -> int | None:
         """Where the oldest undecided half message lies: the log must be kept from there on."""
@@ -123,11 +137,11 @@ class Transactions:
         return None if half is None else half.position
 
     def flat(self) -> dict[str, Any]:
-        return {"open": dict(self.open), "ended": dict(self.ended)}
+        return {"open": dict(self.open), "ended": dict(self.ended.items())}
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: [[offset, *row] for offset, row in flat[name].items()] for name in ("open", "ended")}
+        return {name: Rows(flat[name].items(), lambda item: (item[0], *astuple(item[1]))) for name in ("open", "ended")}
 
     def restore(self, data: Mapping[str, Any]) -> None:
         self.open.clear()

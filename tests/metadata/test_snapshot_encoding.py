@@ -1,0 +1,38 @@
+"""Snapshots are written in pieces, and are the same bytes as when written at once."""
+
+from __future__ import annotations
+
+import gc
+
+import cbor2
+import pytest
+
+from broker.metadata.snapshot_encoding import Rows, _Output, encode_snapshot
+from broker.metadata.state import GroupState
+from broker.metadata.transactions import Half
+
+
+@pytest.mark.parametrize("count", [0, 23, 24, 255, 256, 257, 600])
+def test_rows_are_encoded_like_a_list(count: int) -> None:
+    rows = [[n, {"b": 1, "a": n}] for n in range(count)]
+    lazy = Rows(range(count), rows.__getitem__)
+    assert encode_snapshot({"rows": lazy, "a": 1}) == cbor2.dumps({"rows": rows, "a": 1}, canonical=True)
+
+
+def test_the_encoder_returns_to_the_interpreter_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    state = GroupState()
+    for n in range(20_000):
+        state.transactions.apply(Half(n, 1_000 * n, 0), n)
+        state.offsets.put(1, n, n)
+    assert not gc.is_tracked(state.transactions.open[0])
+    write, sizes = _Output.write, list[int]()
+
+    def counted(output: _Output, data: bytes) -> int:
+        sizes.append(len(data))
+        return write(output, data)
+
+    monkeypatch.setattr(_Output, "write", counted)
+    restored = GroupState()
+    restored.restore(state.snapshot()())
+    assert restored.transactions.open == state.transactions.open
+    assert max(sizes) < 16_384 < sum(sizes)
