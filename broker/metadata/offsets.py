@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Protocol
 
-from broker.metadata.ops import tid_of
+from broker.metadata.ops import key_of, tid_of
 from broker.metadata.overlay import OverlayDict, Stamp
 
 __all__ = ["FENCE_MS", "Offsets", "OffsetsOverlay", "OffsetsView"]
@@ -73,9 +73,14 @@ class Offsets:
         return bool(self._fences)
 
     def drop_topic(self, tid: int) -> None:
+        low, high = key_of(tid, 0), key_of(tid + 1, 0)
         for queues in self._groups.values():
-            for key in [each for each in queues if tid_of(each) == tid]:
-                del queues[key]
+            keys = [key for key in queues if low <= key < high]
+            if len(keys) == len(queues):
+                queues.clear()
+            else:
+                for key in keys:
+                    del queues[key]
         for fence in [each for each in self._fences if tid_of(each[1]) == tid]:
             del self._fences[fence]
 
@@ -85,7 +90,7 @@ class Offsets:
             del self._fences[fence]
 
     def flat(self) -> dict[str, Any]:
-        return {"groups": {gid: dict(queues) for gid, queues in self._groups.items()}, "fences": dict(self._fences)}
+        return {"groups": {gid: queues.copy() for gid, queues in self._groups.items()}, "fences": dict(self._fences)}
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
