@@ -30,18 +30,19 @@ it is and END_TRANSACTION finds it by the same offsets for ever.
 from __future__ import annotations
 
 import logging
-from itertools import islice
+from collections.abc import Sequence
+from itertools import islice, takewhile
 
 import trio
 
 from broker.accounts import PUB
 from broker.auth.rights import INSPECT, LOGIN
+from broker.features.check_schedule import Audience, CheckSchedule
 from broker.features.delay import addressed, put_aside
 from broker.features.delay_routing import DelayRouter
 from broker.features.feature import Feature, ReplicaContext
 from broker.hooks import leader_task, retains_log
 from broker.log.requests import PutMessage, Refused
-from broker.metadata.clients import ClientLink
 from broker.metadata.transactions import OPEN_MAX, End, Ended, Half, HalfChecked, HalfEnd, OpenHalf
 from broker.queues.copies import copy_of
 from broker.server.client_calls import ClientReach
@@ -92,6 +93,8 @@ SLICE = 4096
 """Half messages looked at before others get their turn."""
 BATCH = 256
 """Half messages asked about, or given up, in one entry."""
+RETRIED_MAX = 32
+"""Producer groups without a member here that one pass tries again."""
 LISTED_MAX = 100
 """Undecided transactions that operators are told; each is read from the log."""
 CHECKED_ID_BYTES_MAX = 4096
@@ -219,8 +222,11 @@ class TransactionChecks(Feature):
     def __init__(self, replica: ReplicaContext, reach: ClientReach) -> None:
         super().__init__(replica)
         self._reach = reach
-        self._nowhere: dict[tuple[str, str], float] = {}
-        """(Producer group, topic) without an authorised member at any replica → when to look again."""
+        self._schedule = CheckSchedule()
+        self._newest = -1
+        """Offset of the newest half message that the schedule has been given."""
+        self._nowhere: dict[Audience, float] = {}
+        """Audience without an authorised member at any replica → when to look again. In the order of those times."""
         self._responded: dict[str, tuple[int, int]] = {}
         """Producer group → when the half message of its last answer was stored, and when that answer came."""
         self._opaque = 0
@@ -236,33 +242,40 @@ class TransactionChecks(Feature):
     @leader_task
     async def run_term(self) -> None:
         """Check until cancelled."""
+        self._schedule, self._newest = CheckSchedule(), -1
         while True:
             await trio.sleep(self._tick_s)
-            if self._state.transactions.open:
-                await self._pass()
+            await self._pass()
 
     async def _pass(self) -> None:
-        now = self._clock.wall_ms()
+        now, schedule = self._clock.wall_ms(), self._schedule
         longest_ms = self._config.transaction_check_max * self._config.transaction_check_interval_ms
         self._responded = {group: last for group, last in self._responded.items() if now - last[1] < longest_ms}
-        open_halves = self._state.transactions.open
-        due: list[int] = []
-        # The table may change while others run: a slice of its keys at a time, from where the last one ended.
-        offsets = list(open_halves)
-        for at in range(0, len(offsets), SLICE):
-            for offset in islice(offsets, at, at + SLICE):
-                half = open_halves.get(offset)
-                if half is not None and self._is_due(half, now):
-                    due.append(offset)
-            await trio.lowlevel.checkpoint()
-        for at in range(0, len(due), BATCH):
-            await self._replicator.capacity()
-            await self._request(due[at : at + BATCH], now)
+        for audience in list(takewhile(lambda each: self._nowhere[each] <= trio.current_time(), self._nowhere)):
+            del self._nowhere[audience]
+        schedule.prune(self._state.transactions.open)
+        await self._schedule_new()
+        for audience in schedule.audiences_to_retry(self._clients.producer_groups(), RETRIED_MAX):
+            count = 1  # the oldest shows whether anything has changed
+            while (offsets := schedule.take_parked(audience, count)) and await self._visit(offsets, now):
+                count = min(2 * count, BATCH)
+        while offsets := schedule.take_due(now, BATCH):
+            await self._visit(offsets, now)
 
-    def _is_due(self, half: OpenHalf, now: int) -> bool:
+    async def _schedule_new(self) -> None:
+        transactions = self._state.transactions
+        offsets = transactions.opened_after(self._newest)
+        self._newest = offsets[-1] if offsets else self._newest
+        for at in range(0, len(offsets), SLICE):
+            for offset in offsets[at : at + SLICE]:
+                if (half := transactions.open.get(offset)) is not None:
+                    self._schedule.add(offset, self._due_ms(half))
+            await trio.lowlevel.checkpoint()
+
+    def _due_ms(self, half: OpenHalf) -> int:
         if half.checked_ms:
-            return now - half.checked_ms >= self._config.transaction_check_interval_ms
-        return now - half.begun_ms >= (half.immunity_ms or self._config.transaction_timeout_ms)
+            return half.checked_ms + self._config.transaction_check_interval_ms
+        return half.begun_ms + (half.immunity_ms or self._config.transaction_timeout_ms)
 
     def responded(self, group: str, half: Record) -> None:
         """A producer has answered a question about this half message, perhaps not for the first time."""
@@ -276,64 +289,72 @@ class TransactionChecks(Feature):
         patience_ms = half.checks * self._config.transaction_check_interval_ms
         return stored_ms <= half.checked_ms and now - responded_ms < patience_ms
 
-    async def _request(self, offsets: list[int], now: int) -> None:
-        requested: list[tuple[int, Record]] = []
-        kept_ms = self._store.config.retention.reserved_ms
+    async def _visit(self, offsets: Sequence[int], now: int) -> bool:
+        """Check these half messages or give them up, and put those that stay undecided back into the schedule.
+
+        Returns False if one of them had to be parked.
+        """
+        await self._replicator.capacity()
+        schedule, interval_ms = self._schedule, self._config.transaction_check_interval_ms
+        soon = now + max(1, interval_ms // 4)
+        audiences: dict[Audience, list[Record]] = {}
         for offset in offsets:
             half = self._state.transactions.open.get(offset)
             if half is None:
                 continue
+            if (due_ms := self._due_ms(half)) > now:
+                schedule.add(offset, due_ms)
+                continue
             record = await self._read(half.position)
             if record is None:
-                continue  # unreadable now: a damaged range is repaired from a peer
+                schedule.add(offset, soon)  # unreadable now: a damaged range is repaired from a peer
+                continue
+            group = _producer_group(record)
+            too_old = now - half.begun_ms > self._store.config.retention.reserved_ms
             if self._admission.view.tables.topics.is_orphan(record):
                 self._discard(offset)
-                continue
-            too_old = now - half.begun_ms > kept_ms
-            if not too_old and self._is_queued(_producer_group(record), half, now):
-                continue
-            if too_old or half.checks >= self._config.transaction_check_max or not self._can_check(record):
+            elif not too_old and self._is_queued(group, half, now):
+                pass
+            elif too_old or half.checks >= self._config.transaction_check_max or not self._can_check(record):
                 self._give_up(offset, half, record)
             else:
-                requested.append((offset, record))
-        reached: list[tuple[int, Command, ClientLink]] = []
-        for offset, record in requested:
-            question = self._question(record)
-            if links := self._reach.producers(_producer_group(record), question):
-                self._turn += 1  # in turn, since any of them may be stuck
-                reached.append((offset, question, links[self._turn % len(links)]))
-        if len(reached) < len(requested):
-            here = {offset for offset, _, _ in reached}
-            await self._check_elsewhere([each for each in requested if each[0] not in here])
-        if not reached:
-            return
-        open_halves = self._admission.view.tables.transactions.open
-        reached = [each for each in reached if each[0] in open_halves]
-        if not reached:
-            return
-        self._admission.put_ops([HalfChecked([offset for offset, _, _ in reached])])
-        for _, question, link in reached:
-            link.send(encode(question))
-        self._counters.transactions_checked += len(reached)
-
-    async def _check_elsewhere(self, requested: list[tuple[int, Record]]) -> None:
-        """Through other replicas: some clients stay connected to one that does not lead."""
-        groups: dict[tuple[str, str], list[tuple[int, Record]]] = {}
-        for each in requested:
-            groups.setdefault((_producer_group(each[1]), _real_topic(each[1])), []).append(each)
-        reported: list[int] = []
-        for (group, topic), halves in groups.items():
-            if trio.current_time() < self._nowhere.get((group, topic), 0.0):
+                audiences.setdefault((group, _real_topic(record)), []).append(record)
                 continue
-            if await self._reach.notify_producer(group, [self._question(record) for _, record in halves]):
-                self._nowhere.pop((group, topic), None)
-                reported += [offset for offset, _ in halves]
+            schedule.add(offset, soon)  # also after an end, whose entry may be lost
+        all_reached = True
+        for audience, records in audiences.items():
+            if await self._check(audience, records):
+                for record in records:
+                    schedule.add(record.queue_offset, now + interval_ms)
             else:
-                self._nowhere[group, topic] = trio.current_time() + NOWHERE_S
+                schedule.park(audience, [record.queue_offset for record in records])
+                all_reached = False
+        return all_reached
+
+    async def _check(self, audience: Audience, records: Sequence[Record]) -> bool:
+        """Send check requests to a producer at this replica, or else at another. False if there is none."""
+        if links := self._reach.producers(audience[0], self._question(records[0])):
+            for record in self._count_checks(records):
+                self._turn += 1  # in turn, since any of them may be stuck
+                links[self._turn % len(links)].send(encode(self._question(record)))
+            return True
+        if audience in self._nowhere:
+            return False
+        # Some clients stay connected to a replica that does not lead.
+        if await self._reach.notify_producer(audience[0], [self._question(record) for record in records]):
+            self._count_checks(records)
+            return True
+        self._nowhere[audience] = trio.current_time() + NOWHERE_S
+        return False
+
+    def _count_checks(self, records: Sequence[Record]) -> list[Record]:
+        """Log a check of those that are still undecided, and return them."""
         open_halves = self._admission.view.tables.transactions.open
-        if reported := [offset for offset in reported if offset in open_halves]:
-            self._admission.put_ops([HalfChecked(reported)])
-            self._counters.transactions_checked += len(reported)
+        undecided = [record for record in records if record.queue_offset in open_halves]
+        if undecided:
+            self._admission.put_ops([HalfChecked([record.queue_offset for record in undecided])])
+            self._counters.transactions_checked += len(undecided)
+        return undecided
 
     def _can_check(self, record: Record) -> bool:
         """Whether a check request can name this message: its id may be too long for a header."""
@@ -361,7 +382,7 @@ class TransactionChecks(Feature):
 
     async def _read(self, position: int) -> Record | None:
         try:
-            return unpack_record(await self._store.read_record(position))
+            return unpack_record(self._store.log.cached_record(position) or await self._store.read_record(position))
         except (RecordError, StoreError, OSError):
             return None
 

@@ -186,6 +186,16 @@ class CommitLogReader:
         view = memoryview(entry.data)[start : start + size]
         return view if len(view) == size else None
 
+    def cached_record(self, position: int) -> bytes | None:
+        """The record at a position if it is in memory. The caller must know that one starts there."""
+        if not self.first_position <= position < self.last.end:
+            return None
+        entry = self.at_hand(self.index_at(position))
+        if entry is None:
+            return None
+        start = position - entry.position
+        return entry.data[start : start + int.from_bytes(entry.data[start : start + 4], "big")]
+
     async def read(self, index: int, max_bytes: int) -> list[Entry]:
         """Entries from `index` on: at least one, else at most `max_bytes`, perhaps fewer (a segment's end).
 
