@@ -383,6 +383,8 @@ class Wiring:
         routes = make_routes(self._components, replica.pools, replica.access, self.config.admin_allow)
         plain = PlainSends(self.admission.sends, self.config, producing.pipeline.idle, replica.counters.took)
         routes[RequestCode.SEND_MESSAGE_V2] = replace(routes[RequestCode.SEND_MESSAGE_V2], take=plain.take)
+        ends = routes[RequestCode.END_TRANSACTION]
+        routes[RequestCode.END_TRANSACTION] = replace(ends, at_once=producing.transactions.end_at_once)
         return routes
 
     def _connect(

@@ -8,12 +8,13 @@ functions that make these records are pure.
 **The end** (`TransactionProcessor`). A commit is one entry: the message in its real topic, and op 17, which ends the
 half message. So it is visible or not, whoever leads next. Decisions are remembered (`broker.metadata.transactions`):
 the same request again, after a lost answer, gets the same answer; a contradicting one is refused by name of what was
-decided. Reading the half message is the only thing that waits. Whether it is still open is looked up after that, in one
+decided. Reading the half message is the only thing that waits, and only if it has left the cache.
+ Whether it is still open is looked up after that, in one
 step with placing the entry, in the leader's view: two requests that race cannot both win.
 
 **Checks** (`TransactionChecks`) ask the producers of half messages that stay undecided, and give up in the end. One
-task of the ready leader does it for all of them. Every pass walks the open half messages, oldest first, and stops at
-the first that is too young for any check. Being asked is logged (op 18), so a failover does not begin to count anew;
+task of the ready leader does it for all of them, and visits only those that are due (`check_schedule.py`).
+Being asked is logged (op 18), so a failover does not begin to count anew;
 only asking a live producer counts, at whichever replica it is connected. After `transactionCheckMax` checks, or when it
 is older than the log is kept, a half message is moved to TRANS_CHECK_MAX_TIME_TOPIC, in one entry with its end: an
 operator can look at it there and resume the checks (code 323).
@@ -435,10 +436,7 @@ class TransactionProcessor(Feature):
             )
         end = End(header.commit_or_rollback)
         half = await self._half(header)
-        self._access.require(request, PUB, _real_topic(half))
-        self._check(half, header)
-        if header.from_transaction_check:
-            self._checks.responded(header.producer_group, half)
+        self._accept(half, header, request)
         ended = self._admission.view.tables.transactions.ended.get(half.queue_offset)
         if ended is not None:
             await (
@@ -449,11 +447,30 @@ class TransactionProcessor(Feature):
             raise Refused(
                 ResponseCode.SYSTEM_ERROR, "this transaction ended long ago: look for its message in the real topic"
             )
-        if end is End.ROLLBACK:
-            self._rollback(half, request)
-        else:
-            self._commit(half, request)
+        (self._rollback if end is End.ROLLBACK else self._commit)(half, request)
         return None
+
+    def end_at_once(self, request: Request) -> bool:
+        """`end` for an undecided transaction whose half message is in memory: the ends of one read share an entry."""
+        header = EndTransactionHeader.from_ext(request.ext)
+        offset, position, end = header.tran_state_table_offset, header.commit_log_offset, header.commit_or_rollback
+        undecided = self._state.transactions.open.get(offset)
+        if undecided is None or undecided.position != position or end not in (End.COMMIT, End.ROLLBACK):
+            return False
+        raw = self._store.log.cached_record(position)
+        if raw is None or offset not in self._admission.view.tables.transactions.open:
+            return False
+        half = unpack_record(raw)
+        self._accept(half, header, request)
+        (self._rollback if end == End.ROLLBACK else self._commit)(half, request)
+        return True
+
+    def _accept(self, half: Record, header: EndTransactionHeader, request: Request) -> None:
+        """Raise `Refused` unless this request may end the transaction."""
+        self._access.require(request, PUB, _real_topic(half))
+        self._check(half, header)
+        if header.from_transaction_check:
+            self._checks.responded(header.producer_group, half)
 
     async def identify(self, position: int) -> tuple[str, tuple[str, ...]]:
         """The real topic and the ids of the half message at a log position; no ids if there is none."""

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
 from typing import Protocol
@@ -353,6 +354,10 @@ class Dispatcher(Component):
         if route.detach is not None and (detached := route.detach(request)) is not None:
             self.start_task(request, partial(self._handle, detached, ready=ready))
             return
+        if route.at_once is not None and (self._replicator.is_ready or not ready):
+            with suppress(Exception):  # the pool's handler meets the same error, and responds with it
+                if route.at_once(request):
+                    return
 
         async def work() -> None:
             handling = self._handle(handler, request, ready=ready)

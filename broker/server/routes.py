@@ -62,6 +62,8 @@ class RequestRoute:
     pool: WorkerPool | None = None
     detach: Callable[[Any], Slow | None] | None = None  # Any: the request that the handler would get
     """Returns another handler for a request that may wait for other replica groups, to be run in a task of its own."""
+    at_once: Callable[[Request], bool] | None = None
+    """Serves a request of a pool without the pool, if it has nothing to wait for. False: nothing was done."""
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from broker.features.transactions import TransactionChecks
 from broker.metadata.transactions import End
+from broker.server.worker_pool import WorkerPool
 from tests.broker.cluster import open_cluster, until
 from tests.broker.support import START_MS, User, World, drained, messages, open_local, open_user
 from trimq.message.ids import offset_message_id, parse_offset_message_id
@@ -323,3 +325,39 @@ async def test_a_producer_that_is_behind_with_its_answers_is_waited_for(autojump
         await until(lambda: not replica.state.transactions.open)
         assert len(checks(user)) == 38 + 2 * 3
         assert [each.body for each in await drained(user, "TRANS_CHECK_MAX_TIME_TOPIC", 0, 2)] == [b"0", b"39"]
+
+
+async def test_transactions_without_a_producer_are_not_read_again(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_local() as (_, user, _world):
+        for n in range(100):
+            await send_half(user, "T", b"x", id=f"U{n}", group="gone")
+        await send_half(user, "T", b"x", group="pay")
+        await trio.sleep(10)
+        read, positions = TransactionChecks._read, list[int]()
+
+        async def counted(self: TransactionChecks, position: int) -> object:
+            positions.append(position)
+            return await read(self, position)
+
+        monkeypatch.setattr(TransactionChecks, "_read", counted)
+        await trio.sleep(10)
+        assert len(set(positions)) == 2, "only the oldest of each producer group"
+        await be_producer(user, "gone")
+        await trio.sleep(2)
+        assert sorted(check.ext["msgId"] for check in checks(user)) == sorted(f"U{n}" for n in range(100))
+
+
+async def test_ends_need_no_worker_and_share_an_entry(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with open_local() as (replica, user, _world):
+        halves = [await send_half(user, "T", b"x", id=f"U{n}") for n in range(40)]
+        entries = replica.state.applied_index
+        monkeypatch.setattr(WorkerPool, "offer", lambda *_: False)
+        async with trio.open_nursery() as nursery:
+            for half in halves:
+                nursery.start_soon(end, user, half, COMMIT)
+        assert len(await drained(user, "T", 1, 40)) == 40
+        assert replica.state.applied_index - entries <= 3
