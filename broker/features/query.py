@@ -8,6 +8,8 @@ offset id is that of any replica: the answer to 33 says which ones mean this mes
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import trio
 
 from broker.accounts import SUB
@@ -33,6 +35,9 @@ RESULTS_MAX = 64
 CANDIDATES_MAX = 512
 """Positions looked at for one query: the index answers by hash, so some may be other keys."""
 BODY_MAX_BYTES = 8 << 20
+VIEW_MAX = 256
+VIEW_BYTES = 1 << 20
+"""Further messages in the response to code 33, and the size at which it ends."""
 
 
 class QueryProcessor(Feature):
@@ -60,7 +65,24 @@ class QueryProcessor(Feature):
         self._show(*found)
         hosts = {host_text(found[1].store_host), *self._replicas()}
         ext = ViewMessageResponse(stored_at=";".join(sorted(hosts))).to_ext()
-        return request.success(ext, body=found[0])
+        return request.success(ext, body=b"".join([found[0], *await self._following(request, header, len(found[0]))]))
+
+    async def _following(self, request: Request, header: ViewMessageHeader, size: int) -> list[bytes]:
+        """The messages that `more` names, up to the first that fails: a request for that one gets the reason."""
+        texts = header.more.split(",") if header.more else []
+        if len(texts) > VIEW_MAX or not all(text.isascii() and text.isdigit() and len(text) < 19 for text in texts):
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"more: expected up to {VIEW_MAX} positions with commas")
+        records: list[bytes] = []
+        with suppress(Refused):
+            for text in texts:
+                found = await self._record(int(text))
+                if found is None or (size := size + len(found[0])) > VIEW_BYTES:
+                    break
+                self._access.require(request, SUB, found[1].topic.decode())
+                self._show(*found)
+                records.append(found[0])
+                await trio.lowlevel.checkpoint()
+        return records
 
     def _show(self, raw: bytes, record: Record) -> None:
         """Raises `Refused` for a message that an extension keeps from readers without a group."""

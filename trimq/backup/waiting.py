@@ -8,7 +8,7 @@ copied. The others are counted, so that a command can say what it leaves behind.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Container
+from collections.abc import AsyncIterator, Container, Sequence
 
 import anyio
 import msgspec
@@ -29,12 +29,16 @@ from trimq.wire.body.timers import TimedMessage, TimerList
 from trimq.wire.body.transactions import TransactionList
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
+from trimq.wire.headers.pull import ViewMessageHeader
 
 __all__ = ["LEVELS_TOPIC", "Waiting", "destination"]
 
 LEVELS_TOPIC = "SCHEDULE_TOPIC_XXXX"
 TRANSIT_S = 10.0
 """So long a group may bring none of its messages in transit home."""
+VIEW_MAX = 256
+VIEW_BYTES = 256 << 10
+"""Timed messages, and roughly their bytes, to fetch with one request."""
 HALVES = {"topic": "RMQ_SYS_TRANS_HALF_TOPIC", "queueId": "0"}
 
 
@@ -115,9 +119,16 @@ class Waiting:
         positions = [each.position for each in await self._timers() if each.topic in topics]
         self.unread = positions.count(-1)
         known = [position for position in positions if position >= 0]
-        for at in range(0, len(known), AT_ONCE):
-            for record in await side_by_side(self._record, known[at : at + AT_ONCE], most=AT_ONCE):
-                yield record
+        at, per_request = 0, 1
+        while at < len(known):
+            end = min(len(known), at + AT_ONCE * per_request)
+            chunks = [known[first : min(end, first + per_request)] for first in range(at, end, per_request)]
+            largest = 1
+            for records in await side_by_side(self._records, chunks, most=AT_ONCE):
+                for record in records:
+                    largest = max(largest, len(record))
+                    yield record
+            at, per_request = end, max(1, min(VIEW_MAX, VIEW_BYTES // largest, 8 * per_request))
 
     async def _groups(self) -> list[Waiting]:
         return [Waiting(self._mq, name) for name in await replica_groups_of(self._mq, self._broker)]
@@ -146,8 +157,17 @@ class Waiting:
                     advice="its log says why",
                 )
 
-    async def _record(self, position: int) -> bytes:
-        return (await self._request(RequestCode.VIEW_MESSAGE_BY_ID, offset=str(position))).body
+    async def _records(self, positions: Sequence[int]) -> list[bytes]:
+        """A broker returns the first one at least; earlier versions never more."""
+        records: list[bytes] = []
+        while rest := positions[len(records) :]:
+            header = ViewMessageHeader(offset=rest[0], more=",".join(map(str, rest[1:])))
+            body = (await self._request(RequestCode.VIEW_MESSAGE_BY_ID, **header.to_ext())).body
+            found = [body[head.at : head.at + head.size] for head in iter_records(body)]
+            if not found:
+                raise BadInput(f"{self._broker} returns no message at {rest[0]}", advice="run trimq doctor")
+            records += found
+        return records
 
     async def _timers(self) -> list[TimedMessage]:
         """The broker may move a message to a page that was read already, so a second walk looks for moved ones."""

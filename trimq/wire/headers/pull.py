@@ -44,6 +44,9 @@ class ViewMessageHeader(Header, frozen=True, kw_only=True):
 
     offset: I64
     """Position in the log, from an offset message id."""
+    more: str = ""
+    """A trimq extension: further positions, separated by commas. The body holds as many of their messages as the broker
+    chooses, in this order."""
     topic: str = ""
     bname: str = ""
 
