@@ -7,7 +7,7 @@ is stored in a topic of the broker's and remembers its real one.
 hours and 40 minutes. A message that is due within `roll_ms` goes straight into the queue of its slot. One that is due
 later goes into queue 0, the *far* queue, which is in order of arrival: what has been there for `roll_ms` is taken out
 and placed again. So a message that waits for three years is appended anew every 36 hours, the log never has to be kept
-longer than that for it, and memory holds eight bytes for each message of the slot that is current, and nothing for all
+longer than that for it, and memory holds 20 bytes for each message of the slot that is current, and nothing for all
 others.
 
 RocketMQ's wheel (TimerMessageStore) is a file of slots with linked lists through a second log, rolled every two days.

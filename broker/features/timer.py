@@ -5,17 +5,17 @@ current, sleeps until the slot's next message is due, and delivers all that are 
 messages are moved on. So nothing is delivered twice or lost, whoever leads next; nothing is early, since the leader's
 wall clock decides; and the state that a failover needs is three numbers for each queue.
 
-`OpenSlot` knows its messages from index units alone: due time and offset, packed into one integer each, so a million
-messages that are due within the same five minutes take eight megabytes, and no record is read before its time. Those
-that were there when the slot was opened are one sorted array; the few that arrive while it is current are a heap.
+`OpenSlot` knows its messages from index units alone, so a million messages that are due within the same five minutes
+take 20 MB, and no record is read before its time. Each batch of units is sorted by itself, and a heap merges the
+batches: no step takes longer with more messages.
 
 The one subtle thing. A message that was admitted a moment ago and is not dispatched yet is not in the slot, and the
 cursor must not pass it. So before anything is delivered up to the time T, the queue must be dispatched as far as it had
 grown when T was read; what is admitted after that is due later than T, because admission never places a message at or
 before the log's time (`Placing`).
 
-**Cancelling** (370) and listing (9020). A recall finds its message by the unique id in the key index, so it needs
-neither the due time nor the place, and a copy that was moved on meanwhile is found as well. Whether the message still
+**Cancelling** (370) and listing (9020). A recall finds its message by the due time in a short slot, and otherwise by
+the unique id in the key index, where a copy that was moved on meanwhile is found as well. Whether the message still
 waits is looked up in one step with placing op 25: a message is either delivered or recalled, and the caller learns
 which.
 """
@@ -23,12 +23,14 @@ which.
 from __future__ import annotations
 
 import binascii
+import errno
 import heapq
 import logging
 from array import array
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import compress, repeat
 from typing import Final
 
 import trio
@@ -56,7 +58,8 @@ from broker.metadata.topics import Topic
 from broker.replication.base import NotLeading, Overloaded
 from broker.server.request import Refused, Request
 from broker.server.routes import route
-from broker.store.errors import StoreError, TierError
+from broker.store.errors import EntryDamaged, StoreError, TierError
+from broker.store.scattered_reads import ScatteredReads
 from trimq.errors import RecordError
 from trimq.message import properties
 from trimq.message.record import Record, unpack_record, unpack_records
@@ -82,17 +85,17 @@ UNIT_WORDS: Final = 3
 
 BATCH_MAX = 256
 """Messages delivered in one entry."""
-UNITS = 32_768
+UNITS = 16_384
 """Index units read at a time when a slot is opened."""
 OPEN_AHEAD_MS = 20_000
-"""A slot is opened so long before its time: a million messages take a second to sort."""
+"""A slot is opened so long before its time: a million messages take about a second to sort."""
 DISPATCH_POLL_S = 0.002
 
 
 class OpenSlot:
     """One slot in one queue of the timer topic, from its first message that is not done."""
 
-    __slots__ = ("_at", "_base_ms", "_done", "_late", "_sorted", "first", "full", "number", "seen")
+    __slots__ = ("_base_ms", "_count", "_done", "_positions", "_runs", "_sizes", "first", "full", "number", "seen")
 
     def __init__(self, number: int, first: int, done: QueueDone) -> None:
         self.number = number
@@ -105,16 +108,17 @@ class OpenSlot:
         """A message of a later round of the wheel was seen in the queue: this slot gets no more."""
         self._done = done
         self._base_ms = number * SLOT_MS
-        self._sorted: array[int] = array("q")
-        self._at = 0
-        self._late: list[int] = []
+        self._runs: list[tuple[int, Iterator[int]]] = []
+        """A heap of sorted runs, each as its first key and the rest. A key is due time and offset in one integer."""
+        self._count = 0
+        self._positions, self._sizes = array("q"), array("i")
 
     @property
     def end_ms(self) -> int:
         return self._base_ms + SLOT_MS
 
     def __len__(self) -> int:
-        return len(self._sorted) - self._at + len(self._late)
+        return self._count
 
     def add(self, words: Sequence[int]) -> None:
         """Index units of the queue from offset `seen` on: position, size, due time each."""
@@ -127,47 +131,61 @@ class OpenSlot:
                 break
             if (due, self.seen) > done:
                 found.append((due - self._base_ms) << _OFFSET_BITS | (self.seen - self.first))
+            self._positions.append(words[at - 2])
+            self._sizes.append(words[at - 1])
             self.seen += 1
-        if not len(self) or len(found) > len(self) // 4:
-            rest = [*self._sorted[self._at :], *self._late, *found]
-            rest.sort()
-            self._sorted, self._at, self._late = array("q", rest), 0, []
-        else:
-            for each in found:
-                heapq.heappush(self._late, each)
+        self._add_run(found)
+
+    def skip_to(self, offset: int) -> None:
+        """The units from `seen` up to this offset do not exist."""
+        self._positions.extend(repeat(0, offset - self.seen))
+        self._sizes.extend(repeat(0, offset - self.seen))
+        self.seen = offset
 
     def next_due(self) -> int | None:
         """Due time of the first one."""
-        head = self._head()
-        return None if head is None else self._base_ms + (head >> _OFFSET_BITS)
+        return self._base_ms + (self._runs[0][0] >> _OFFSET_BITS) if self._runs else None
 
-    def take(self, until_ms: int, count: int) -> list[tuple[int, int]]:
-        """The first ones that are due at or before `until_ms`, as (due time, offset). They are out of the slot."""
-        taken: list[tuple[int, int]] = []
-        while len(taken) < count:
-            head = self._head()
-            if head is None:
-                break
+    def take(self, until_ms: int, count: int, size: int = 1 << 62) -> list[tuple[int, int]]:
+        """Remove and return the first ones that are due by `until_ms`, as (due time, offset).
+
+        Stops after `count` messages, or after the one with which their records reach `size` bytes.
+        """
+        runs, taken = self._runs, list[tuple[int, int]]()
+        while runs and len(taken) < count and size > 0:
+            head, rest = runs[0]
             due = self._base_ms + (head >> _OFFSET_BITS)
             if due > until_ms:
                 break
-            if self._late and self._late[0] == head:
-                heapq.heappop(self._late)
+            if (following := next(rest, None)) is None:
+                heapq.heappop(runs)
             else:
-                self._at += 1
+                heapq.heapreplace(runs, (following, rest))
+            size -= self._sizes[head & _OFFSET_MASK]
             taken.append((due, self.first + (head & _OFFSET_MASK)))
+        self._count -= len(taken)
         return taken
 
     def put_back(self, places: Sequence[tuple[int, int]]) -> None:
         """They could not be delivered now."""
-        for due, offset in places:
-            heapq.heappush(self._late, (due - self._base_ms) << _OFFSET_BITS | (offset - self.first))
+        self._add_run([(due - self._base_ms) << _OFFSET_BITS | (offset - self.first) for due, offset in places])
 
-    def _head(self) -> int | None:
-        known = self._sorted[self._at] if self._at < len(self._sorted) else None
-        if self._late and (known is None or self._late[0] < known):
-            return self._late[0]
-        return known
+    def extents(self, offsets: Iterable[int]) -> list[tuple[int, int]]:
+        """Position and size of these records, in log order. Neighbours, which are in one entry, are joined."""
+        found: list[tuple[int, int]] = []
+        for offset in sorted(offsets):
+            position, size = self._positions[offset - self.first], self._sizes[offset - self.first]
+            if found and sum(found[-1]) == position:
+                found[-1] = found[-1][0], found[-1][1] + size
+            else:
+                found.append((position, size))
+        return found
+
+    def _add_run(self, keys: list[int]) -> None:
+        if keys:
+            rest = iter(array("q", sorted(keys)))
+            heapq.heappush(self._runs, (next(rest), rest))
+            self._count += len(keys)
 
 
 class TimerService(DeliveryLoop):
@@ -183,6 +201,9 @@ class TimerService(DeliveryLoop):
         """Queue → number of the slot that waits in it and is not open yet."""
         self._active: set[int] = set()
         """Queues in which something may wait; walked in sorted order."""
+        self._roll_ms = 0
+        """Before this time nothing in the far queue has to be moved."""
+        self._reads = ScatteredReads(self._store.log)
 
     # --- what others ask
 
@@ -191,9 +212,13 @@ class TimerService(DeliveryLoop):
         """Queues got messages: wake up when one of them is ours."""
         if self._tid:
             for key in touched:
-                if tid_of(key) == self._tid:
+                # A message for a slot that is not open yet changes nothing about the time of the next delivery.
+                if tid_of(key) == self._tid and not self._is_dormant(queue_of(key)):
                     self._active.add(queue_of(key))
                     self._wake.set()
+
+    def _is_dormant(self, queue: int) -> bool:
+        return queue in self._active and (queue in self._ahead or queue == FAR_QUEUE)
 
     def waiting(self) -> dict[int, tuple[int, int]]:
         """Queue of the timer topic → (first offset not done, end), for those in which something waits."""
@@ -225,6 +250,8 @@ class TimerService(DeliveryLoop):
     def _begin(self, topic: Topic) -> None:
         self._slots.clear()
         self._ahead.clear()
+        self._reads.clear()
+        self._roll_ms = 0
         self._active = set(range(TIMER_QUEUES))
 
     async def _deliver_due(self) -> float:
@@ -236,7 +263,9 @@ class TimerService(DeliveryLoop):
             if start >= end:
                 self._active.discard(queue)
             elif queue == FAR_QUEUE:
-                soonest = min(soonest, await self._roll(start, end))
+                if self._clock.wall_ms() >= self._roll_ms:
+                    self._roll_ms = await self._roll(start, end)
+                soonest = min(soonest, self._roll_ms)
             else:
                 soonest = min(soonest, await self._serve(queue, start))
         return (soonest - self._clock.wall_ms()) / 1000
@@ -293,7 +322,7 @@ class TimerService(DeliveryLoop):
             units = await self._units(queue, slot.seen, UNITS)
             if not units:
                 # Gone: nothing that waits is ever removed, so this range was never dispatched here.
-                slot.seen = max(slot.seen + 1, self._store.queues.first_offset(key))
+                slot.skip_to(max(slot.seen + 1, self._store.queues.first_offset(key)))
                 continue
             slot.add(units)
             await trio.lowlevel.checkpoint()
@@ -307,14 +336,12 @@ class TimerService(DeliveryLoop):
     async def _deliver(self, queue: int, slot: OpenSlot, until: int) -> bool:
         """Deliver the next ones; False when it has to wait for room."""
         await self._replicator.capacity()
-        places = slot.take(until, BATCH_MAX)
-        records, read = await self._read(queue, places)
-        slot.put_back(places[read:])
-        places = places[:read]
+        places = slot.take(until, BATCH_MAX, self._copier.batch_bytes)
+        records = await self._read(queue, slot, [offset for _, offset in places])
         cancelled = self._admission.view.tables.timers.cancelled
         skipped = [offset for _, offset in places if (queue, offset) in cancelled]
         now = self._clock.wall_ms()
-        waiting = [record for record in records if record.queue_offset not in skipped]
+        waiting = [record for record in records if not skipped or record.queue_offset not in skipped]
         due, offset = places[-1]
         # With the last one everything seen is done: nothing of it is held back from retention until the slot is over.
         done = TimerDone(queue, slot.first if len(slot) else slot.seen, due, offset, tuple(skipped))
@@ -325,29 +352,26 @@ class TimerService(DeliveryLoop):
         self._counters.timers_delivered += count
         return True
 
-    async def _read(self, queue: int, places: Sequence[tuple[int, int]]) -> tuple[list[Record], int]:
-        """The records at these places, as many as one entry should hold, and how many places that covers."""
-        key, records, size, at = key_of(self._tid, queue), list[Record](), 0, 0
-        while at < len(places) and (size < self._copier.batch_bytes or not at):
-            run = 1
-            while at + run < len(places) and places[at + run][1] == places[at][1] + run:
-                run += 1
-            found = await self._store.get_from_disk(key, places[at][1], run, self._copier.batch_bytes, None)
-            got = [record for part in found.parts for record in unpack_records(part)]
-            if not got:
-                log.error("timed message cannot be read", extra={"queue": queue, "offset": places[at][1]})
-                at += 1
-                continue
-            records += got
-            size += sum(record.size for record in got)
-            at += len(got)
-        return records, at
+    async def _read(self, queue: int, slot: OpenSlot, offsets: Sequence[int]) -> list[Record]:
+        """The records at these offsets, in that order. Raises `OSError`."""
+        found: dict[int, Record] = {}
+        for position, size in slot.extents(offsets):
+            try:
+                data = await self._reads.read(position, size)
+            except LookupError:
+                log.error("timed message cannot be read", extra={"queue": queue, "position": position})
+            except EntryDamaged as error:
+                raise OSError(errno.EIO, str(error)) from error
+            else:
+                found |= {record.queue_offset: record for record in unpack_records(data)}
+        return [found[offset] for offset in offsets if offset in found]
 
     def _finish(self, queue: int, slot: OpenSlot) -> None:
         """The slot's time is over and everything in it is delivered."""
         start = self._admission.view.tables.timers.done(queue).start
         if start >= slot.seen or self._log([TimerDone(queue, slot.seen, 0, 0)]):
             del self._slots[queue]
+            self._reads.clear()
 
     # --- the far queue
 
@@ -394,6 +418,9 @@ SCAN_MAX = 20_000
 READ_COUNT = 256
 READ_BYTES = 1 << 20
 CANDIDATES_MAX = 1_024
+SHORT_SLOT = 2_048
+SAME_DUE_MAX = 16
+"""Up to these numbers of index units and of records, searching a slot is cheaper than searching the key index."""
 CANCELS_MAX = 256
 """Sends that cancel and wait for their look-up."""
 FOREVER_MS = 1 << 62
@@ -429,10 +456,7 @@ class TimerProcessor(Feature):
             )
         await self._admission.settle()  # what was acknowledged a moment ago is in the index then
         for _ in range(2):  # the far queue may be moving it just now
-            record = await self._waiting(await self._due_at(due), topic, unique)
-            if record is None:
-                record = await self._waiting(await self._filed(unique), topic, unique)
-            if record is not None:
+            if (record := await self._find(topic, unique, due)) is not None:
                 self._cancel(request, record, unique)
                 return None
             await self._admission.settle()
@@ -440,6 +464,27 @@ class TimerProcessor(Feature):
             ResponseCode.ILLEGAL_OPERATION,
             f"message {unique} does not wait: it was delivered, recalled, or never was here",
         )
+
+    async def _find(self, topic: str, unique: str, due_ms: int) -> Record | None:
+        """The waiting message with this id; of several, the one with this due time.
+
+        The cheapest search comes first: a short slot, the newest hit in the key index, all of its hits. A long slot is
+        scanned only if the key index is unreadable or has more hits than it returns.
+        """
+        if sum(end - start for _, start, end in self._queues_of(due_ms)) <= SHORT_SLOT:
+            positions = await self._due_at(due_ms)
+            if len(positions) <= SAME_DUE_MAX and (record := await self._waiting(positions, topic, unique)):
+                return record
+        try:
+            if record := await self._waiting(await self._filed(unique, 1), topic, unique, due_ms):
+                return record
+            positions = await self._filed(unique)
+        except OSError:
+            if record := await self._waiting(await self._due_at(due_ms), topic, unique):
+                return record
+            raise
+        exact = positions if len(positions) < CANDIDATES_MAX else await self._due_at(due_ms)
+        return await self._waiting(exact, topic, unique, due_ms) or await self._waiting(positions, topic, unique)
 
     def _cancel(self, request: Request, record: Record, unique: str) -> None:
         if len(self._state.timers.cancelled) >= CANCELLED_MAX:
@@ -450,36 +495,42 @@ class TimerProcessor(Feature):
         self._admission.put_batch([], response, ops=[TimerCancel(record.queue_id, record.queue_offset)])
         self._counters.timers_recalled += 1
 
+    def _queues_of(self, due_ms: int) -> list[tuple[int, int, int]]:
+        """Key, first waiting offset and end of the queues that may hold a message with this due time."""
+        info, queues = self._state.topics.get(TIMER_TOPIC.encode()), self._store.queues
+        if info is None or due_ms <= 0:
+            return []
+        keys = {queue: key_of(info.tid, queue) for queue in (1 + slot_of(due_ms) % SLOTS, FAR_QUEUE)}
+        return [
+            (key, max(self._state.timers.done(queue).start, queues.first_offset(key)), queues.next_offset(key))
+            for queue, key in keys.items()
+        ]
+
     async def _due_at(self, due_ms: int) -> list[int]:
         """Log positions of what waits for exactly this time: in its slot, or far from it."""
-        info = self._state.topics.get(TIMER_TOPIC.encode())
         found: list[int] = []
-        if info is None or due_ms <= 0:
-            return found
-        for queue in (1 + slot_of(due_ms) % SLOTS, FAR_QUEUE):
-            key = key_of(info.tid, queue)
-            at = max(self._state.timers.done(queue).start, self._store.queues.first_offset(key))
-            with suppress(LookupError, StoreError, OSError):  # the key index is left
+        for key, at, _ in self._queues_of(due_ms):
+            with suppress(LookupError, StoreError, OSError):
                 while words := await self._store.queues.units(key, at, UNITS):
                     dues = words[2::UNIT_WORDS]
                     at += len(dues)
-                    for _ in range(dues.count(due_ms)):
-                        nth = dues.index(due_ms)
-                        found.append(words[UNIT_WORDS * nth])
-                        dues[nth] = 0
+                    found += compress(words[::UNIT_WORDS], map(due_ms.__eq__, dues))
                     await trio.lowlevel.checkpoint()
         return found
 
-    async def _filed(self, unique: str) -> list[int]:
+    async def _filed(self, unique: str, limit: int = CANDIDATES_MAX) -> list[int]:
         """Log positions of what may have this id, newest first."""
         info = self._state.topics.get(TIMER_TOPIC.encode())
         if info is None:
             return []
-        return await self._store.query_key(info.tid, unique.encode(), 0, FOREVER_MS, CANDIDATES_MAX)
+        return await self._store.query_key(info.tid, unique.encode(), 0, FOREVER_MS, limit)
 
-    async def _waiting(self, positions: Sequence[int], topic: str, unique: str) -> Record | None:
-        """The one of these that has the id, is for this topic, and waits."""
+    async def _waiting(
+        self, positions: Sequence[int], topic: str, unique: str, due_ms: int | None = None
+    ) -> Record | None:
+        """The one of these that has the id, is for this topic, and waits; with `due_ms`, for that time."""
         for position in positions:
+            await trio.lowlevel.checkpoint()
             try:
                 record = unpack_record(await self._store.read_record(position))
             except TierError as error:
@@ -488,6 +539,7 @@ class TimerProcessor(Feature):
                 continue
             if (
                 record.topic == TIMER_TOPIC.encode()
+                and due_ms in (None, due_of(record))
                 and properties.get(record.properties, b"UNIQ_KEY") == unique.encode()
                 and properties.get(record.properties, b"REAL_TOPIC") == topic.encode()
                 and not self._admission.view.tables.topics.is_orphan(record)

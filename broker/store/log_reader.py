@@ -27,7 +27,7 @@ from broker.store.segment import (
     pack_side,
 )
 
-__all__ = ["CommitLogReader", "LogFault", "SegmentInfo", "entry_of", "span_of"]
+__all__ = ["READ_AHEAD_BYTES", "CommitLogReader", "LogFault", "SegmentInfo", "entry_of", "span_of"]
 
 log = logging.getLogger(__name__)
 
@@ -210,7 +210,7 @@ class CommitLogReader:
         """As `read`, but always from the disk."""
         return await self._read_disk(index, max_bytes)
 
-    async def load(self, index: int) -> Entry:
+    async def load(self, index: int, ahead_bytes: int = READ_AHEAD_BYTES) -> Entry:
         """One entry, from memory or with some read-ahead from the disk. Raises like `read`."""
         while True:
             entry = self._recent.get(index) or self._cold.get(index)
@@ -222,7 +222,7 @@ class CommitLogReader:
             await under_way.wait()  # consumers of many queues want the same entry; when that failed, we try
         done = self._loading[index] = trio.Event()
         try:
-            entries = await self._read_disk(index, READ_AHEAD_BYTES)
+            entries = await self._read_disk(index, ahead_bytes)
             for entry in reversed(entries):
                 self._cold.add(entry)
         finally:
@@ -252,6 +252,17 @@ class CommitLogReader:
         if at != start:
             raise LookupError(f"no record at position {position}")
         return data[start : start + int.from_bytes(data[start : start + 4], "big")]
+
+    async def read_unchecked(self, index: int, start: int, end: int) -> bytes:
+        """Part of a stored entry from the disk, which the caller must validate. Empty if it cannot be read."""
+        segment = self._segment_of(index)
+        at = segment.start_of(index)
+        size = min(end, segment.end_of(index) - at) - start
+        try:
+            file = await self._files.reader(segment.base_position)
+            return await file.pread(HEADER_BLOCK_BYTES + at + start, size)
+        except OSError:
+            return b""
 
     async def _read_disk(self, index: int, max_bytes: int) -> list[Entry]:
         return self._truncate_entries(index, *await self._read_span(index, max_bytes))

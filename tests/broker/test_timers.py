@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 
 import pytest
 import trio
@@ -15,8 +16,10 @@ from broker.features.timer import OpenSlot
 from broker.metadata.ops import key_of
 from broker.metadata.timers import NOTHING_DONE, QueueDone
 from broker.process import Replica
+from broker.store.fs_memory import _MemoryFile
 from tests.broker.cluster import open_cluster
-from tests.broker.support import START_MS, LoopClock, User, World, drained, open_local, open_user
+from tests.broker.support import START_MS, LoopClock, User, World, drained, messages, open_local, open_user
+from trimq.message.ids import parse_offset_message_id
 from trimq.message.model import MessageExt
 from trimq.wire.body.timers import TimerList
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -238,6 +241,73 @@ async def test_a_recall_costs_the_same_however_much_is_stored(
         without_time = make_handle("T", replica.config.broker_name, 0, "V")
         await send_timed(user, b"x", id="V", TIMER_DELIVER_MS=same_time)
         assert (await recall(user, without_time)).ext["msgId"] == "V"
+
+
+@asynchronous
+async def test_a_recall_does_not_scan_a_long_slot(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("broker.features.timer.SHORT_SLOT", 10, raising=False)
+    async with open_local() as (replica, user, _world):
+        due = wall_ms() + 3_600_000
+        handles = [
+            (await send_timed(user, b"x", id=f"U{n % 99}", TIMER_DELIVER_MS=str(due + n // 99))).ext["recallHandle"]
+            for n in range(100)
+        ]
+        await trio.sleep(2)
+        units, scanned = replica.store.queues.units, list[int]()
+
+        async def counted(key: int, offset: int, count: int) -> object:
+            scanned.append(count)
+            return await units(key, offset, count)
+
+        monkeypatch.setattr(replica.store.queues, "units", counted)
+        assert [(await recall(user, handles[n])).code for n in (50, 0, 50)] == [0, 0, ResponseCode.ILLEGAL_OPERATION]
+        assert max(scanned, default=0) <= 1
+        assert [each for each in (await listed(user))[0] if each[0] == "U0"] == [("U0", due + 1)]
+
+
+@asynchronous
+async def test_delivery_out_of_order_reads_little_more_than_it_delivers(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    count, size = 400, 4_000
+    async with open_local() as (replica, user, _world):
+        due = wall_ms() + 60_000
+        for first in range(0, count, 50):
+            async with trio.open_nursery() as nursery:
+                for n in range(first, first + 50):
+                    at = str(due + n * 97 % count * 10)
+                    nursery.start_soon(partial(send_timed, user, bytes(size), id=f"U{n}", TIMER_DELIVER_MS=at))
+        log = replica.store.log
+        log._recent.clear()
+        monkeypatch.setattr(log._cold, "_max_bytes", 0)
+        pread, read = _MemoryFile.pread, list[int]()
+
+        async def counted(file: _MemoryFile, at: int, size: int) -> bytes:
+            read.append(size)
+            return await pread(file, at, size)
+
+        await trio.sleep(59)
+        monkeypatch.setattr(_MemoryFile, "pread", counted)
+        await trio.sleep(6)
+        delivered = await drained(user, "T", 0, count)
+        assert [due_of(message) for message in delivered] == [due + n * 10 for n in range(count)]
+        assert count * size < sum(read) < 4 * count * size
+
+
+@asynchronous
+async def test_many_messages_are_viewed_with_one_request(autojump_clock: MockClock) -> None:
+    async with open_local() as (_, user, _world):
+        sent = [await send_timed(user, b"%d" % n, id=f"U{n}", TIMER_DELAY_SEC="60") for n in range(4)]
+        first, *others = [parse_offset_message_id(each.ext["msgId"])[1] for each in sent]
+
+        async def viewed(more: str) -> Command:
+            return await user.request(RequestCode.VIEW_MESSAGE_BY_ID, {"offset": str(first), "more": more})
+
+        everything = await viewed(",".join(map(str, others)))
+        assert [each.body for each in messages(everything)] == [b"0", b"1", b"2", b"3"]
+        with_a_gap = await viewed(f"{others[0]},{others[1] + 1},{others[2]}")
+        assert [each.body for each in messages(with_a_gap)] == [b"0", b"1"]
+        assert (await viewed("1,x")).code == ResponseCode.INVALID_PARAMETER
 
 
 @asynchronous
