@@ -89,6 +89,11 @@ class Partitioner:
         """Whether messages may still be placed in this queue."""
         return queue in self.sorted or queue in self._for_keys()
 
+    def stop_waiting_for(self, missing: Collection[Queue]) -> None:
+        """Their broker says that these queues do not exist, so keys need not wait for them to return to the route."""
+        if any(queue in self.keyed and queue not in self.sorted for queue in missing):
+            self.keyed, self.keyed_until = self.sorted, 0.0
+
     def advance(self) -> Queue:
         """Go on to the next queue."""
         self.index = (self.index + 1) % len(self.queues)

@@ -86,10 +86,12 @@ class Rerouter:
     async def _reroute(self, topic: str, hold: Hold) -> None:
         known, backoff = self._partitioners.known, Backoff(self._instance.rng)
         with anyio.move_on_after(ROUTE_PATIENCE_S):  # the name server may hear of the change after us
-            while topic in known and any(map(known[topic].has, hold.refusals)):
+            while topic in known and any(queue in known[topic].sorted for queue in hold.refusals):
                 await anyio.sleep(backoff.next_s())
                 with suppress(TrimqError):
                     await self._instance.routes.refresh(topic)
+        if topic in known:
+            known[topic].stop_waiting_for(hold.refusals)
         while topic in known and self._has_strays(topic, known[topic]):  # noqa: ASYNC110  (several accumulators)
             await anyio.sleep(DRAIN_POLL_S)
         del self.held[topic]
