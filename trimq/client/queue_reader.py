@@ -30,7 +30,7 @@ from trimq.client.refusals import Refusals
 from trimq.client.requests import BrokerApi, Pulled
 from trimq.client.routes import LEADER_ID
 from trimq.client.timing import Backoff
-from trimq.errors import Disconnected, TrimqError
+from trimq.errors import Disconnected, NoRoute, TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import Failure
 from trimq.wire.codes import ResponseCode
@@ -247,6 +247,8 @@ class Reader:
         """The broker id that the last answer named."""
         self._reading: anyio.CancelScope | None = None
         self._waiting: anyio.Event | None = None
+        self._recreated = False
+        """The topic was recreated, and no route has listed this queue since."""
 
     @property
     def process(self) -> ProcessQueue:
@@ -323,7 +325,19 @@ class Reader:
             await self._waiting.wait()
             self._waiting = None
 
+    async def _confirm_queue(self) -> None:
+        """A recreated topic may name its queues differently, and a broker serves them under the old names too.
+
+        Reading on would repeat what the reader of the new name gets. Raises `NoRoute`.
+        """
+        route = await self._instance.routes.refresh(self.queue.topic)
+        if route is None or self.queue not in route.read_queues:
+            raise NoRoute(f"the recreated topic has no queue {self.queue}")
+        self._recreated = False
+
     async def _read_once(self) -> None:
+        if self._recreated:
+            await self._confirm_queue()
         holding = self.holding
         offset = self.position
         began = anyio.current_time()
@@ -352,11 +366,11 @@ class Reader:
         if self._suggested == LEADER_ID:
             self._replica = 0
         if pulled.code == ResponseCode.PULL_OFFSET_MOVED:
-            recreated = self.uid and pulled.uid not in (0, self.uid)
+            self._recreated = bool(self.uid) and pulled.uid not in (0, self.uid)
             self.uid = pulled.uid or self.uid or 0
             log.warning(
                 "the topic was recreated: reading the new one"
-                if recreated
+                if self._recreated
                 else "offset is outside the queue, corrected by the broker",
                 extra={"queue": str(self.queue), "offset": offset, "corrected": pulled.next_offset},
             )
