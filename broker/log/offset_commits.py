@@ -165,7 +165,10 @@ class CommitBuffer:
 
     def _fence(self, gid: int, key: int) -> tuple[int, int] | None:
         fence = self._view.tables.offsets.fence(gid, key)
-        return None if fence is None or (gid, key) in self._lifted else fence
+        if fence is None or (gid, key) in self._lifted:
+            return None
+        # No commit passes a fence, so another stored offset shows that an earlier leader has lifted it.
+        return fence if self._view.offset(gid, key) in (None, fence[0]) else None
 
     # --- into entries
 
