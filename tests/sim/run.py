@@ -9,10 +9,12 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from typing import Any
+from unittest import mock
 
 import trio
 
 import broker.factories
+import broker.replica
 import broker.store.message_store
 from broker.config import BrokerConfig
 from broker.replica import Replica
@@ -360,14 +362,8 @@ def _quick_times(plan: Plan) -> Iterator[None]:
             snapshot_every_bytes=max(4096, plan.segment_bytes // 2),
         )
 
-    store = vars(broker.store.message_store)
-    wiring = vars(broker.factories)
-    every_s = store["RETENTION_EVERY_S"]
-    if plan.retention_s:
-        wiring["store_config"] = store_config
-        store["RETENTION_EVERY_S"] = RETENTION_EVERY_S
-    try:
+    with ExitStack() as stack:
+        if plan.retention_s:
+            stack.enter_context(mock.patch.object(broker.replica, "store_config", store_config))
+            stack.enter_context(mock.patch.object(broker.store.message_store, "RETENTION_EVERY_S", RETENTION_EVERY_S))
         yield
-    finally:
-        wiring["store_config"] = made
-        store["RETENTION_EVERY_S"] = every_s
