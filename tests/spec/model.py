@@ -23,7 +23,6 @@ RACE_S = 0.1
 TIMER_LAG_S = 3.0
 """A delayed message is in its queue at most this long after it is due."""
 FORWARDED_POP_S = 10.0
-RESET_S = 60.0
 
 ORDERED = ("ordered", "pop-ordered", "grpc-fifo")
 PUSH = ("push", "ordered", "broadcast")
@@ -118,9 +117,8 @@ class Subscription:
     """Its member has lived through an election, and may pop through a replica that forwards to the leader."""
     orphaned_until: float = 0
     """The leader holds such a pop on after the member has left, and what it takes uses an attempt."""
-    repeats_until: float = 0
-    """Until then any delivery may be repeated."""
-    reset_at: float = -inf
+    stranded: int = 0
+    """Letters that were redriven after their topic was deleted. They count as lag, and only a push member gets them."""
     unconfirmed: bool = False
     """Its topic was recreated and no member has read the new one, so the cluster may know no start for it."""
 
@@ -173,8 +171,6 @@ class Model:
                 if sub.online:  # it may be in the member's memory
                     sub.tolerate([message.number], self.now() + self._held_for(sub))
             sub.unconfirmed = sub.source == name
-            if sub.online and topic.kind == "logical":  # its old route may lead to a plain successor's queues too
-                sub.repeats_until = max(sub.repeats_until, self.now() + 35)
 
     def purge(self, name: str) -> None:
         """Delete what is in the topic's queues. Delayed messages and copies that wait for a retry stay."""
@@ -304,7 +300,6 @@ class Model:
                 if debt.seen or debt.redriven or debt.highest > 1 or not debt.in_order or sub.online:
                     sub.tolerate([number])
         self._start(sub, topic, to)
-        sub.reset_at = self.now()
         if sub.online:  # the member is told by the broker's request and by its next pull, and may obey both
             sub.tolerate(sub.owed, self.now() + 1)
 
@@ -350,7 +345,7 @@ class Model:
         sub.unconfirmed &= message.topic.deleted
         sub.handled.append(number)
         sub.uncommitted.append(number)
-        if self.disturbed or now < sub.repeats_until:
+        if self.disturbed:
             sub.tolerate([number])
         if debt is None:
             return "ack"
@@ -404,7 +399,7 @@ class Model:
     def lag(self, sub: Subscription) -> tuple[int, int]:
         """The lowest and the highest correct lag."""
         if sub.online:
-            return 0, len(self.pending(sub))
+            return 0, len(self.pending(sub)) + sub.stranded
         certain = [d for d in self.pending(sub) if self._visible(d.message) and not self.may_be_dead(d)]
         return 0 if sub.unconfirmed else len(certain), len(sub.owed) + 2 * len(sub.tolerated) + sub.skipped
 
@@ -442,12 +437,15 @@ class Model:
             sub.tolerate([number])
         if to == "topic":
             message.irregular, message.sequence, message.handling = True, None, "ack"
+            if message not in message.topic.messages:  # it was purged
+                message.topic.messages.append(message)
             for each in self._readers(message.topic):
                 self._offer(each, message)
                 if message.kept_until < inf:
                     each.forgive([number])
         elif message.topic.deleted:
             sub.tolerate([number])
+            sub.stranded += 1
         else:
             sub.owed[number] = Debt(message, 1, 1 + (self.now() < sub.orphaned_until), in_order=False, redriven=True)
 
@@ -462,9 +460,6 @@ class Model:
             pause = 35 if message.awaits_check else 0  # a producer answers checks again after its next heartbeat
             message.visible_by = max(message.visible_by, self.now() + pause + TIMER_LAG_S)
         for sub in self.subscriptions.values():
-            if self.now() < sub.reset_at + RESET_S:  # a new leader does not know that the group has followed it
-                sub.tolerate(sub.handled)
-                sub.repeats_until = max(sub.repeats_until, sub.reset_at + RESET_S)
             if sub.online:
                 sub.via_follower = True
                 self._lose_responses(sub)

@@ -70,11 +70,6 @@ class Stage:
 
         return await self._client("fresh" if fresh else "sender", lambda: open_sender(self.deployment, check))
 
-    async def restart_sender(self) -> None:
-        if old := self._clients.pop("sender", None):
-            await old.close()
-            await self.sender()
-
     async def _client(self, name: str, connect: Callable[[], object]) -> object:
         if name not in self._clients:
             self._clients[name] = await self.hold(connect())

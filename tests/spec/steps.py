@@ -111,8 +111,6 @@ class CreateTopic(Step):
         if self.kind == "logical":
             placement = [word for group in groups for word in ("-g", group)]
             await stage.run("admin", "topic", "spread", "-t", self.topic, "-q", self.queues, *placement, "--yes")
-            if self.topic in stage.ever_deleted:  # a producer must not know it as a plain topic
-                await stage.restart_sender()
         else:
             kinds = {"priority": self.kind == "priority", "compacted": self.kind == "compacted"}
             await (await stage.operator()).admin.create_topic(self.topic, queues=self.queues, groups=groups, **kinds)

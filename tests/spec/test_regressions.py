@@ -9,9 +9,11 @@ from tests.spec.steps import (
     RecreateTopic,
     RemoveQueue,
     Reset,
+    Restart,
     Send,
     SendBatch,
     SendDelayed,
+    SendInTransaction,
     ToggleRight,
     Visit,
 )
@@ -38,3 +40,22 @@ def test_a_forwarded_pop_that_is_dropped_uses_no_attempt() -> None:
         Send(),
         accounts=True,
     )
+
+
+def test_a_running_producer_follows_a_topic_that_is_recreated_outside_its_replica_group() -> None:
+    check(CreateTopic(only_on="broker-b"), SendDelayed(), RecreateTopic(only_on="broker-a"), Send())
+
+
+def test_a_push_consumer_gets_each_message_once_when_its_topic_is_recreated_with_logical_queues() -> None:
+    check(
+        CreateTopic(topic="eu_refunds"),
+        Join(group="screens", source="eu_*"),
+        SendInTransaction(topic="eu_refunds", key="k2", ending="commit by check"),
+        RecreateTopic(topic="eu_refunds", kind="logical", only_on="broker-b"),
+        SendBatch(topic="eu_refunds"),
+        seed=115,
+    )
+
+
+def test_a_new_leader_does_not_repeat_a_reset_that_the_group_has_followed() -> None:
+    check(CreateTopic(), Send(), Join(), Leave(), Reset(), Join(), Leave(), Restart())
