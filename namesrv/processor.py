@@ -71,6 +71,7 @@ from trimq.wire.headers.route import (
     RegisterBrokerResponse,
     UnregisterBrokerHeader,
 )
+from trimq.wire.paging import Page
 from trimq.wire.signature import ACCESS_KEY, is_signed
 
 __all__ = [
@@ -499,9 +500,9 @@ class Processor:
     def all_topics(self, request: NamesrvRequest) -> bytes:
         if not self.config.enable_all_topic_list:
             return response_to(request.command, ResponseCode.SYSTEM_ERROR, remark="disable")
-        return response_to(
-            request.command, ResponseCode.SUCCESS, body=TopicList(topicList=self.table.topics()).to_json()
-        )
+        page = Page(request.command.ext)
+        body = TopicList(topicList=page.names(self.table.topics())).to_json()
+        return response_to(request.command, ResponseCode.SUCCESS, ext=page.ext, body=body)
 
     def topics_of_cluster(self, request: NamesrvRequest) -> bytes:
         cluster = ClusterHeader.from_ext(request.command.ext).cluster

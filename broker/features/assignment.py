@@ -13,7 +13,11 @@ from __future__ import annotations
 import fnmatch
 import re
 from collections.abc import Mapping, Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import NamedTuple
+
+import trio
 
 from broker.accounts import GROUP, SUB, TOPIC
 from broker.auth.rights import ASSIGN, LOGIN, SEE_TOPIC, USE
@@ -45,6 +49,7 @@ from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.base import Header
+from trimq.wire.paging import Page
 
 __all__ = ["AssignmentProcessor", "allocate_for_pop"]
 
@@ -200,14 +205,16 @@ class AssignmentProcessor(Feature):
     @route(RequestCode.GET_ALL_MESSAGE_REQUEST_MODE, needs=Needs.NOTHING, right=LOGIN)
     async def all_modes(self, request: Request) -> bytes:
         """Code 402."""
-        table: dict[str, dict[str, SetRequestModeRequest]] = {}
-        for (topic, group), (mode, share) in sorted(self._state.pop.modes().items()):
-            if not self._access.sees(request, GROUP, group):
-                continue
-            table.setdefault(topic, {})[group] = SetRequestModeRequest(
-                topic=topic, consumerGroup=group, mode=mode, popShareQueueNum=share
-            )
-        return request.success(body=RequestModeTable(messageRequestModeMap=table).to_json())
+        page, table = Page(request.ext), dict[str, dict[str, SetRequestModeRequest]]()
+        topics = groupby(sorted(self._state.pop.modes().items()), key=lambda item: item[0][0])
+        for topic, rows in page.select(topics, itemgetter(0)):
+            for (_, group), (mode, share) in rows:
+                if self._access.sees(request, GROUP, group):
+                    row = SetRequestModeRequest(topic=topic, consumerGroup=group, mode=mode, popShareQueueNum=share)
+                    table.setdefault(topic, {})[group] = row
+                    page.size += len(row.to_json())
+            await trio.lowlevel.checkpoint()
+        return request.success(page.ext, body=RequestModeTable(messageRequestModeMap=table).to_json())
 
 
 def allocate_for_pop(

@@ -38,6 +38,7 @@ from trimq.wire.body.base import encode_body
 from trimq.wire.body.history import CutRow, Places, RestoredCut
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.base import I64, Header
+from trimq.wire.paging import Page
 
 __all__ = ["History"]
 
@@ -326,8 +327,10 @@ class History(Feature):
         await self._replicator.barrier()
         stored = self._state.progress.get(ENDS, _CutHeader.from_ext(request.ext).name)
         ends = cbor2.loads(stored) if isinstance(stored, bytes) else {}
-        topics = [info.name for info in self._state.topics.all() if self._counts(info)]
-        return request.success(body=Places(offsets=self._rows(ends), topics=topics).to_json())
+        page = Page(request.ext)
+        topics = page.names(info.name for info in self._state.topics.all() if self._counts(info))
+        offsets = [] if page.after else self._rows(ends)  # at most `CUT_QUEUES_MAX`
+        return request.success(page.ext, body=Places(offsets=offsets, topics=topics).to_json())
 
     # --- where a consumer group stood
 

@@ -6,6 +6,7 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 import trio
@@ -19,6 +20,7 @@ from trimq.wire.body.route import BrokerData, ClusterInfo, TopicList, TopicRoute
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.route import ClusterInfoHeader, GetRouteHeader
+from trimq.wire.paging import all_pages, starts_paging
 from trimq.wire.signature import Credentials
 
 __all__ = [
@@ -66,14 +68,18 @@ class Session:
         """
         if ":" not in addr and addr not in self.namesrvs:
             addr = await self._wait_for_leader(addr)
-        try:
-            with trio.fail_after(RESPONSE_TIMEOUT_S):
-                response = await self._client.invoke(addr, Command(code=code, ext=dict(ext or {}), body=body))
-        except trio.TooSlowError:
-            raise Disconnected(f"{addr} did not answer within {RESPONSE_TIMEOUT_S:g} s") from None
+        command, send = Command(code=code, ext=dict(ext or {}), body=body), partial(self._invoke, addr)
+        response = await (all_pages(send, command) if starts_paging(command) else send(command))
         if response.code not in ok:
             raise BrokerError(response.code, response.remark, address=addr)
         return response
+
+    async def _invoke(self, addr: str, command: Command) -> Command:
+        try:
+            with trio.fail_after(RESPONSE_TIMEOUT_S):
+                return await self._client.invoke(addr, command)
+        except trio.TooSlowError:
+            raise Disconnected(f"{addr} did not answer within {RESPONSE_TIMEOUT_S:g} s") from None
 
     async def _wait_for_leader(self, group: str) -> str:
         deadline = trio.current_time() + ELECTION_S

@@ -22,6 +22,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Protocol, TypeVar
 
 import anyio
@@ -42,6 +43,7 @@ from trimq.wire.body.heartbeat import ConsumerData, HeartbeatData, ProducerData
 from trimq.wire.codes import VERSION_5, RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.client import LeaderHint, NotifyIdsChangedHeader, UnregisterClientHeader
+from trimq.wire.paging import all_pages, starts_paging
 from trimq.wire.signature import Credentials
 
 __all__ = ["Consuming", "Instance", "Link", "Links", "open_instance", "refusal"]
@@ -238,8 +240,10 @@ class Instance:
         """Ask a group's leader, wherever it is by now; returns its answer unless that is "not now" or "unknown".
 
         For calls that may be repeated. Raises `Disconnected`, `NoRoute` or `Busy` at the deadline, whichever was the
-        last reason.
+        last reason. The pages of a long list are returned as one response; the default timeout applies to each.
         """
+        if starts_paging(command):
+            return await all_pages(partial(self.call, group, deadline=deadline), command)
         if deadline is None:
             deadline = deadline_for(self.default_timeout)
         view = self.routes.group(group)

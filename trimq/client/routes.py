@@ -39,6 +39,7 @@ from trimq.wire.body.route import ClusterInfo, TopicList, TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.route import ClusterInfoHeader, GetRouteHeader
+from trimq.wire.paging import all_pages
 
 __all__ = [
     "DEFAULT_TOPIC",
@@ -322,7 +323,7 @@ class NameServers:
 
     async def topics(self) -> list[str]:
         """The names of all topics, sorted."""
-        response = await self.request(Command(code=RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER))
+        response = await all_pages(self.request, Command(code=RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER))
         self._check(response)
         return sorted(TopicList.from_json(response.body).topicList)
 

@@ -50,6 +50,9 @@ from trimq.wire.signature import unsigned
 
 if TYPE_CHECKING:
     from broker.metadata.clients import Consumer, ProducerMember
+from operator import attrgetter
+
+from trimq.wire.paging import Page
 
 __all__ = ["ClientAdmin", "GroupAdmin", "OffsetAdmin", "check_config", "config_ops"]
 
@@ -86,10 +89,16 @@ class GroupAdmin(Feature):
     @route(RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, needs=Needs.NOTHING, right=LOGIN)
     async def all_groups(self, request: Request) -> bytes:
         """Code 201."""
-        sees = self._access.sees
-        table = {info.name: group_config(info) for info in self._state.groups.all() if sees(request, GROUP, info.name)}
         version = data_version(self._state, self._replicator)
-        return request.success(body=SubscriptionGroupTable(dataVersion=version, subscriptionGroupTable=table).to_json())
+        page, table, by_name = Page(request.ext), dict[str, SubscriptionGroupConfig](), attrgetter("name")
+        for count, info in enumerate(page.select(sorted(self._state.groups.all(), key=by_name), by_name), 1):
+            if self._access.sees(request, GROUP, info.name):
+                table[info.name] = config = group_config(info)
+                page.size += len(config.to_json())
+            if not count % 256:
+                await trio.lowlevel.checkpoint()
+        body = SubscriptionGroupTable(dataVersion=version, subscriptionGroupTable=table)
+        return request.success(page.ext, body=body.to_json())
 
     @route(RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, right=see_group("group"))
     async def one_group(self, request: Request) -> bytes:

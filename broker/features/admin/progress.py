@@ -5,8 +5,9 @@ Also the topics of a group (343) and its subscription (345).
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Sized
 from functools import partial
+from operator import attrgetter
 
 import trio
 
@@ -27,16 +28,20 @@ from trimq.message.names import retry_topic
 from trimq.wire.body.base import UNSET, encode_body
 from trimq.wire.body.heartbeat import MQ, SubscriptionData
 from trimq.wire.body.route import TopicList
-from trimq.wire.body.stats import ConsumeStats, OffsetWrapper, QueueTimeSpan, TimeSpans, consume_stats_list
+from trimq.wire.body.stats import ConsumeStats, ConsumeStatsList, OffsetWrapper, QueueTimeSpan, TimeSpans
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import ConsumeStatsHeader, CorrectionOffsetHeader, SubscriptionHeader, TimeSpanHeader
+from trimq.wire.paging import Page
 
 __all__ = ["ProgressAdmin"]
 
 TIMES_MAX = 256
 """Queues of one answer whose last consumed message is looked up for its time; the rest say 0."""
+ROW_BYTES = 180
+"""Of one queue in a response, without its names."""
 _NO_GID = -1
 """Stands for a consumer group that has nothing stored here."""
+_NAME = attrgetter("name")
 _I64_MAX = (1 << 63) - 1
 
 
@@ -69,28 +74,43 @@ class ProgressAdmin(Feature):
             topics += [pop_retries(self._state.tables, group.name, name) for name in header.topics()]
         budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
         table: dict[MQ, OffsetWrapper] = {}
-        for info in [each for each in topics if each is not None] if topics else self._read_by(group):
+        page, listed = (
+            Page(request.ext),
+            [each for each in topics if each is not None] if topics else self._read_by(group),
+        )
+        for info in page.select(sorted(listed, key=_NAME), _NAME):
             if self._access.sees(request, TOPIC, subscribed_topic(info.name)):
-                table |= await self._rows(group, info, budget, lookups, physical=request.command.is_of_java_5)
-        if header.retries:
+                rows = await self._rows(group, info, budget, lookups, physical=request.command.is_of_java_5)
+                table |= rows
+                page.size += self._size(info, rows)
+                await trio.lowlevel.checkpoint()
+        if header.retries and not page.after:
             seen = [name for name in header.topics() if self._access.sees(request, TOPIC, name)]
             table = await self._push_retries(group, seen, budget, lookups) | table
         tps = sum(self._statistics.finished_per_s(topic, group.name) for topic in {queue.topic for queue in table})
-        return request.success(body=ConsumeStats(consumeTps=tps, offsetTable=table).to_json())
+        return request.success(page.ext, body=ConsumeStats(consumeTps=tps, offsetTable=table).to_json())
 
     @route(RequestCode.GET_BROKER_CONSUME_STATS, right=INSPECT)
     async def all_progress(self, request: Request) -> bytes:
         """Code 317: each consumer group's progress, one table per topic. Backups take their offsets from it."""
         budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
-        found: dict[str, list[ConsumeStats]] = {}
-        for group in sorted(self._state.groups.all(), key=lambda info: info.name):
-            listed: list[ConsumeStats] = []
-            for info in self._read_by(group):
-                await trio.lowlevel.checkpoint()
-                listed.append(ConsumeStats(offsetTable=await self._rows(group, info, budget, lookups)))
-            if listed:
-                found[group.name] = listed
-        return request.success(body=consume_stats_list(self._config.broker_name, found))
+        page, found = Page(request.ext), ConsumeStatsList(self._config.broker_name)
+        first = (page.after or "").partition("\t")[0]
+        groups = sorted((group for group in self._state.groups.all() if group.name >= first), key=_NAME)
+        # None stands for the group itself, so that a long run of groups without topics does not hold up the loop.
+        pairs = ((group, info) for group in groups for info in (None, *sorted(self._read_by(group), key=_NAME)))
+        for group, info in page.select(pairs, lambda pair: f"{pair[0].name}\t{pair[1].name if pair[1] else ''}"):
+            if info is None:
+                page.size += ROW_BYTES
+            else:
+                rows = await self._rows(group, info, budget, lookups)
+                found.add(group.name, ConsumeStats(offsetTable=rows))
+                page.size += self._size(info, rows)
+            await trio.lowlevel.checkpoint()
+        return request.success(page.ext, body=found.to_json())
+
+    def _size(self, info: Topic, rows: Sized) -> int:
+        return max(1, len(rows)) * (ROW_BYTES + len(info.name) + len(self._config.broker_name))
 
     async def _push_retries(
         self, group: GroupInfo, topics: Sequence[str], budget: ScanBudget, lookups: Iterator[int]
@@ -184,8 +204,9 @@ class ProgressAdmin(Feature):
         group = self._state.groups.get(header.group)
         if group is not None:
             names |= {info.name for info in self._subscriptions.topics(group)}
-        shown = sorted(name for name in names if self._access.sees(request, TOPIC, name))
-        return request.success(body=TopicList(topicList=shown).to_json())
+        page = Page(request.ext)
+        shown = page.names(name for name in names if self._access.sees(request, TOPIC, name))
+        return request.success(page.ext, body=TopicList(topicList=shown).to_json())
 
     @route(RequestCode.QUERY_SUBSCRIPTION_BY_CONSUMER, needs=Needs.NOTHING, right=see_progress("group"))
     async def subscription(self, request: Request) -> bytes:

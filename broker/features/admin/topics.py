@@ -46,6 +46,7 @@ from trimq.wire.body.topic_config import (
     KEEP_BYTES,
     KEEP_TIME,
     CreateTopicList,
+    TopicConfig,
     TopicConfigTable,
 )
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -55,6 +56,11 @@ from trimq.wire.headers.route import GetRouteHeader
 
 if TYPE_CHECKING:
     from broker.features.registration import Registration
+from operator import attrgetter
+
+import trio
+
+from trimq.wire.paging import Page
 
 __all__ = ["TopicAdmin"]
 
@@ -255,12 +261,17 @@ class TopicAdmin(Feature):
     @route(RequestCode.GET_ALL_TOPIC_CONFIG, needs=Needs.NOTHING, right=LOGIN)
     async def all_topics(self, request: Request) -> bytes:
         """Code 21."""
-        sees = self._access.sees
-        table = {info.name: topic_config(info) for info in self._state.topics.all() if sees(request, TOPIC, info.name)}
-        version = data_version(self._state, self._replicator)
-        mappings = {name: each for name, each in mapping_infos(self._state).items() if name in table}
+        version, logical = data_version(self._state, self._replicator), mapping_infos(self._state)
+        page, table, by_name = Page(request.ext), dict[str, TopicConfig](), attrgetter("name")
+        for count, info in enumerate(page.select(sorted(self._state.topics.all(), key=by_name), by_name), 1):
+            if self._access.sees(request, TOPIC, info.name):
+                table[info.name] = config = topic_config(info)
+                page.size += len(config.to_json()) + (len(logical[info.name].to_json()) if info.name in logical else 0)
+            if not count % 256:
+                await trio.lowlevel.checkpoint()
+        mappings = {name: each for name, each in logical.items() if name in table}
         body = TopicConfigTable(dataVersion=version, topicConfigTable=table, topicQueueMappingInfoMap=mappings or UNSET)
-        return request.success(body=body.to_json())
+        return request.success(page.ext, body=body.to_json())
 
     @route(RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER, needs=Needs.NOTHING, right=LOGIN)
     async def system_topics(self, request: Request) -> bytes:
@@ -306,7 +317,8 @@ class TopicAdmin(Feature):
         info = self._state.topics.get(header.topic.encode())
         if info is not None:
             found.update(group.name for group in self._subscriptions.subscribers(info))
-        return request.success(body=encode_body({"groupList": sorted(found)}))
+        page = Page(request.ext)
+        return request.success(page.ext, body=encode_body({"groupList": page.names(found)}))
 
     def _topic(self, request: Request) -> Topic:
         name = TopicStatsHeader.from_ext(request.ext).topic

@@ -24,6 +24,7 @@ __all__ = [
     "ConnectionRow",
     "ConnectionRuntime",
     "ConsumeStats",
+    "ConsumeStatsList",
     "ConsumerConnection",
     "EpochEntry",
     "EpochEntryCache",
@@ -259,20 +260,36 @@ class _RawConsumeStatsList(Body, frozen=True, kw_only=True):
 
 def read_consume_stats_list(data: bytes | memoryview) -> dict[str, list[ConsumeStats]]:
     """The answer to 317: consumer group to its progress, by topic. Raises `ProtocolError`."""
-    return {
-        group: [ConsumeStats(consumeTps=raw.consumeTps, offsetTable=_unkeyed(raw.offsetTable)) for raw in listed]
-        for row in decode_body(data, _RawConsumeStatsList).consumeStatsList
-        for group, listed in row.items()
-    }
+    found: dict[str, list[ConsumeStats]] = {}
+    for row in decode_body(data, _RawConsumeStatsList).consumeStatsList:
+        for group, listed in row.items():  # a group comes again where it spans two pages
+            stats = [ConsumeStats(consumeTps=raw.consumeTps, offsetTable=_unkeyed(raw.offsetTable)) for raw in listed]
+            found.setdefault(group, []).extend(stats)
+    return found
+
+
+class ConsumeStatsList:
+    """Builds the response to 317. Each table is encoded when it is added, so that no step takes long."""
+
+    def __init__(self, addr: str) -> None:
+        self._addr = addr
+        self._groups: dict[str, list[msgspec.Raw]] = {}
+        self._lag = 0
+
+    def add(self, group: str, *tables: ConsumeStats) -> None:
+        self._groups.setdefault(group, []).extend(msgspec.Raw(stats.to_json()) for stats in tables)
+        self._lag += sum(row.lag for stats in tables for row in stats.offsetTable.values())
+
+    def to_json(self) -> bytes:
+        rows = [{group: tables} for group, tables in self._groups.items()]
+        return encode_body(
+            {"brokerAddr": self._addr, "consumeStatsList": rows, "totalDiff": self._lag, "totalInflightDiff": 0}
+        )
 
 
 def consume_stats_list(addr: str, groups: dict[str, list[ConsumeStats]]) -> bytes:
     """The answer to 317: per consumer group the progress in each topic, as JSON."""
-    behind = sum(row.lag for listed in groups.values() for stats in listed for row in stats.offsetTable.values())
-    # Each ConsumeStats knows how its table is written; its bytes are taken as they are.
-    rows = ",".join(
-        "{" + encode_body(name).decode() + ":[" + ",".join(stats.to_json().decode() for stats in listed) + "]}"
-        for name, listed in groups.items()
-    )
-    head = encode_body(addr).decode()
-    return f'{{"brokerAddr":{head},"consumeStatsList":[{rows}],"totalDiff":{behind},"totalInflightDiff":0}}'.encode()
+    found = ConsumeStatsList(addr)
+    for group, listed in groups.items():
+        found.add(group, *listed)
+    return found.to_json()

@@ -1,0 +1,107 @@
+"""Paging of the responses that grow with the number of topics, consumer groups or offsets. A trimq extension.
+
+A request with the field `after` gets one page, in the order of the names; an empty value starts at the beginning. If
+more remains, the response has `next`, which is the `after` of the following request. A request without the field gets
+everything, and so does one to a server that ignores it: Apache's, and earlier versions of trimq.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from trimq.errors import ProtocolError
+from trimq.wire.body.base import decode_body
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+
+__all__ = ["PAGED", "PAGE_BYTES", "Page", "all_pages", "starts_paging"]
+
+T = TypeVar("T")
+
+PAGE_BYTES: Final = 512 << 10
+"""A page ends with the item that reaches this size."""
+
+PAGED: Final[Mapping[int, tuple[str, ...]]] = {
+    RequestCode.GET_ALL_TOPIC_CONFIG: ("topicConfigTable", "topicQueueMappingInfoMap"),
+    RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG: ("subscriptionGroupTable",),
+    RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER: ("topicList",),
+    RequestCode.GET_CONSUME_STATS: ("offsetTable", "consumeTps"),
+    RequestCode.QUERY_TOPIC_CONSUME_BY_WHO: ("groupList",),
+    RequestCode.GET_BROKER_CONSUME_STATS: ("consumeStatsList", "totalDiff"),
+    RequestCode.QUERY_TOPICS_BY_CONSUMER: ("topicList",),
+    RequestCode.GET_ALL_MESSAGE_REQUEST_MODE: ("messageRequestModeMap",),
+    RequestCode.READ_CUT: ("topics", "offsets"),
+}
+"""Request code → the members of the body that are spread over the pages."""
+
+
+class Page:
+    """The server's side of one request."""
+
+    def __init__(self, ext: Mapping[str, str]) -> None:
+        self.after = ext.get("after")
+        """None: the client wants everything at once."""
+        self.size = 0
+        """Bytes so far. The caller adds those of each item that it includes."""
+        self.ext: dict[str, str] = {}
+        """For the response."""
+
+    def select(self, items: Iterable[T], key: Callable[[T], str]) -> Iterator[T]:
+        """The items of this page. `items` must be in the order of their keys, which are unique and not empty."""
+        last = ""
+        for item in items:
+            if self.after is not None:
+                if (name := key(item)) <= self.after:
+                    continue
+                if self.size >= PAGE_BYTES:
+                    self.ext["next"] = last
+                    return
+                last = name
+            yield item
+
+    def names(self, names: Iterable[str]) -> list[str]:
+        """The page of a list of names."""
+        found = []
+        for name in self.select(sorted(names), str):
+            found.append(name)
+            self.size += len(name) + 3
+        return found
+
+
+def starts_paging(command: Command) -> bool:
+    """Whether `all_pages` should send this request."""
+    return command.code in PAGED and "after" not in command.ext
+
+
+async def all_pages(send: Callable[[Command], Awaitable[Command]], command: Command) -> Command:
+    """Request every page, and return them as one response; or the first response that is an error."""
+    bodies: list[bytes] = []
+    after = ""
+    while True:
+        response = await send(replace(command, ext={**command.ext, "after": after}))
+        if response.code != ResponseCode.SUCCESS:
+            return response
+        bodies.append(response.body)
+        if not (following := response.ext.get("next")):
+            return replace(response, body=_joined(bodies, PAGED[command.code])) if after else response
+        if following <= after:
+            raise ProtocolError(f"the page after {after!r} of request {command.code} does not advance")
+        after = following
+
+
+def _joined(bodies: Sequence[bytes], members: Sequence[str]) -> bytes:
+    """Objects and arrays are concatenated without being decoded, and numbers are added up."""
+    pages = [decode_body(body, dict[str, msgspec.Raw]) for body in bodies]
+    whole: dict[str, object] = dict(pages[0])
+    for member in members:
+        parts = [bytes(page[member]) for page in pages if member in page]
+        if parts and parts[0].startswith((b"{", b"[")):
+            inner = b",".join([part[1:-1] for part in parts if len(part) > 2])
+            whole[member] = msgspec.Raw(parts[0][:1] + inner + parts[0][-1:])
+        elif parts:
+            whole[member] = sum(msgspec.json.decode(part) for part in parts)
+    return msgspec.json.encode(whole)
