@@ -52,10 +52,10 @@ def main(
     for together in dict.fromkeys(goal.brokers for goal in goals):
         results[together] = _measure(together, goals, rounds, seconds)
     about = "; ".join(dict.fromkeys(each for found in results.values() for each in found.about if each))
-    text = f"{facts} {rounds} rounds of {seconds:g} s. {about}.\n\n{table(goals, results)}"
-    click.echo(text)
+    method = f"{facts} {rounds} rounds of {seconds:g} s. {about}.\n\n"
+    click.echo(method + table(goals, results))
     if everything and len(goals) == len(GOALS):
-        publish(_PAGE, text)
+        publish(_PAGE, method + table(goals, results, verdicts=False))
 
 
 def _has(name: str, words: tuple[str, ...]) -> bool:

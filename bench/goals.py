@@ -29,6 +29,7 @@ BROKERS: Mapping[str, Open] = {
     "NATS, cached": nats.opener(always=False),
     "RabbitMQ": rabbitmq.rabbitmq,
     "RocketMQ": rocketmq.rocketmq,
+    "RocketMQ, synced": rocketmq.rocketmq_synced,
     "RocketMQ, gRPC": grpc.rocketmq_proxy,
     "Kafka, synced": kafka.kafka_flush,
 }
@@ -65,6 +66,14 @@ Results = Mapping[tuple[str, ...], SideBySide]
 _W256, _SMALL, _ONE, _PULL = "1 KiB, 256 in flight", "100 B, 256 in flight", "1 KiB, one by one", "pull 32 × 1 KiB"
 _LIBRARY = "library, 1 KiB, 256 in flight"
 _POP, _SUBSCRIBE = "mq.pop, 64 handlers", "mq.subscribe, 64 handlers"
+_SEND, _CONNECTIONS = "mq.send, 64 asyncio tasks", "1 KiB, 200 connections, one in flight each"
+_JAVA = {
+    "Java, 64 threads": 1.6,
+    "Java, 64 threads and a push consumer": 1.6,
+    "Java, 64 threads, Chinese tag": 1.6,
+    "Java, 64 threads, timer messages": 1.2,
+    "Java, 64 threads, transactions": 1.2,
+}
 GOALS: Sequence[Goal] = (
     Goal(_POP, "NATS, synced", 1.5, 2),
     Goal(_POP, "NATS, synced", figure="client_cpu_ms"),
@@ -72,6 +81,16 @@ GOALS: Sequence[Goal] = (
     Goal(_SUBSCRIBE, "NATS, synced", 2.5, 3),
     Goal(_SUBSCRIBE, "NATS, synced", figure="client_cpu_ms"),
     Goal(_SUBSCRIBE, "NATS, synced", figure="nodes_cpu_ms"),
+    Goal(_SEND, "NATS, synced", 2.5, 3),
+    Goal(_SEND, "NATS, synced", figure="client_cpu_ms"),
+    Goal(_SEND, "NATS, synced", figure="nodes_cpu_ms"),
+    *(
+        goal
+        for load, bound in _JAVA.items()
+        for goal in (Goal(load, "RocketMQ, synced", bound, 2), Goal(load, "RocketMQ, synced", figure="nodes_cpu_ms"))
+    ),
+    Goal(_CONNECTIONS, "NATS, synced", 1.5, 2),
+    Goal(_CONNECTIONS, "NATS, synced", figure="nodes_cpu_ms"),
     Goal(_W256, "NATS, synced", 3, 5),
     Goal(_W256, "RabbitMQ", 5, 8),
     Goal(_SMALL, "NATS, synced", 3, 5),
@@ -120,7 +139,7 @@ def _line(goal: Goal, found: SideBySide | None) -> list[str]:
     rounds = found.rounds.get(goal.load) if found else None
     if not rounds:
         why = found.failed.get(goal.load) if found else None
-        return [*head, "–", "–", "–", "–", bounds, f"not measured: {why or 'not asked for'}"]
+        return [*head, "–", "–", "–", f"not measured: {why or 'not asked for'}", bounds or "–", "–"]
     columns = [[goal.of(figure) for figure in figures] for figures in zip(*rounds, strict=True)]
     ratios = [first / second for first, second in zip(*columns, strict=True)] if goal.peer else columns[0]
     value = median(ratios)
@@ -136,12 +155,12 @@ def _line(goal: Goal, found: SideBySide | None) -> list[str]:
     ]
 
 
-def table(goals: Sequence[Goal], results: Results) -> str:
-    """Every goal with its figures, ratio and verdict, in Markdown."""
+def table(goals: Sequence[Goal], results: Results, *, verdicts: bool = True) -> str:
+    """Every row with its figures and ratio, in Markdown; with `verdicts` also its goal, and whether that is met."""
     head = ["load", "beside", "trimq", "other", "ratio", "lowest to highest", "goal (further goal)", "verdict"]
     rule = ["---", "---", "---:", "---:", "---:", "---:", "---", "---"]
     lines = [head, rule, *(_line(goal, results.get(goal.brokers)) for goal in goals)]
-    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+    return "\n".join(f"| {' | '.join(line if verdicts else line[:-2])} |" for line in lines)
 
 
 def publish(path: Path, text: str) -> None:

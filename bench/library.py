@@ -9,7 +9,8 @@ import argparse
 import asyncio
 import json
 from collections.abc import Awaitable, Callable
-from time import monotonic
+from itertools import count
+from time import monotonic, process_time
 
 import anyio
 
@@ -27,6 +28,7 @@ class Waits:
         self.count_from, self.end = self.begin + seconds * _WARM_UP_SHARE, self.begin + seconds
         self._waits: list[float] = []
         self._all = 0
+        self._cpu_s = process_time()
 
     def add(self, since: float) -> None:
         self._all += 1
@@ -40,6 +42,7 @@ class Waits:
             "p50_ms": percentile(self._waits, 0.5) * 1e3,
             "p99_ms": percentile(self._waits, 0.99) * 1e3,
             "messages": self._all,
+            "client_cpu_ms": (process_time() - self._cpu_s) * 1e3 / self._all,
         }
         print(json.dumps(found))
 
@@ -77,6 +80,15 @@ async def trimq(args: argparse.Namespace) -> None:
     async with trimq.connect(args.address) as client, client.producer("bench") as producer:
         queue = min(await producer.queues("bench"))
         await run(args, lambda: producer.send(trimq.Message(topic="bench", body=body), queue=queue))
+
+
+async def trimq_application(args: argparse.Namespace) -> None:
+    """`mq.send` with a tag and a key, to whichever queue it chooses."""
+    import trimq
+
+    body, numbers = bytes(args.body), count()
+    async with trimq.connect(args.address) as mq:
+        await run(args, lambda: mq.send(args.topic, body, tag="paid", keys=[f"order-{next(numbers)}"]))
 
 
 async def nats(args: argparse.Namespace) -> None:
@@ -133,8 +145,11 @@ def main() -> None:
     parser.add_argument("--window", type=int, required=True)
     parser.add_argument("--seconds", type=float, required=True)
     parser.add_argument("--rate", type=float, required=True)
+    parser.add_argument("--topic", help="trimq: send to this topic as an asyncio application does")
     args = parser.parse_args()
-    if args.client == "trimq":
+    if args.client == "trimq" and args.topic:
+        asyncio.run(trimq_application(args))
+    elif args.client == "trimq":
         anyio.run(trimq, args, backend="trio")
     elif args.client == "nats":
         asyncio.run(nats(args))

@@ -14,8 +14,9 @@ from pathlib import Path
 
 import psutil
 
+from bench import java_client
 from bench.peers.base import NotToBeHad, Open, Peer
-from bench.thin import Refused, drive
+from bench.thin import Refused, drive, drive_connections
 from trimq.errors import TrimqError
 from trimq.testing.local_cluster import ClusterError
 
@@ -29,7 +30,7 @@ _TRIES = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Load:
-    """`library`, `pop` and `subscribe` use a broker's own Python client, the other kinds the thin client."""
+    """`library`, `pop` and `subscribe` use a broker's own Python client, `java` Apache's, the others the thin one."""
 
     kind: str = "send"
     body_bytes: int = 1024
@@ -37,11 +38,24 @@ class Load:
     batch: int = 1
     rate: float = 0.0
     """Messages a second at fixed times, whatever became of those before; 0: `window` in flight at any time."""
+    variant: str = ""
+    """Of `java`: see `Sends.java`. Of `library`: anything makes trimq's client send as an application does."""
+
+    @property
+    def topic(self) -> str:
+        return f"bench-{self.variant}"
 
 
 LOADS: Mapping[str, Load] = {
     "mq.pop, 64 handlers": Load(kind="pop"),
     "mq.subscribe, 64 handlers": Load(kind="subscribe"),
+    "mq.send, 64 asyncio tasks": Load(kind="library", window=64, variant="asyncio"),
+    "Java, 64 threads": Load(kind="java", window=64, variant="plain"),
+    "Java, 64 threads and a push consumer": Load(kind="java", window=64, variant="consumed"),
+    "Java, 64 threads, Chinese tag": Load(kind="java", window=64, variant="chinese"),
+    "Java, 64 threads, timer messages": Load(kind="java", window=64, variant="timer"),
+    "Java, 64 threads, transactions": Load(kind="java", window=64, variant="transaction"),
+    "1 KiB, 200 connections, one in flight each": Load(kind="connections", window=200),
     "1 KiB, 256 in flight": Load(),
     "100 B, 256 in flight": Load(body_bytes=100),
     "1 KiB, one by one": Load(window=1),
@@ -77,8 +91,16 @@ class Figure:
 def take(peer: Peer, load: Load, seconds: float) -> Figure:
     """Raises Refused for a run that failed, OSError."""
     if load.kind == "library":
+        arguments = _library_arguments(peer, load, seconds)
         before = _cpu_s(peer)
-        found = _library(peer, load, seconds)
+        found = _run_client(arguments, seconds)
+        spent = _cpu_s(peer)
+    elif load.kind == "java":
+        namesrv = peer.namesrv(load.topic)
+        if peer.java is None:
+            peer.java = peer.clients.enter_context(java_client.open_java_client(namesrv))
+        before = _cpu_s(peer)
+        found = peer.java(load.variant, load.topic, load.window, load.body_bytes, seconds)
         spent = _cpu_s(peer)
     elif load.kind in ("pop", "subscribe"):
         words = ["bench.consume", load.kind, *peer.backlog(), "--seconds", seconds]
@@ -93,7 +115,10 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
             address, dialect = peer.sends(load.body_bytes, batch=load.batch)
             ends = {"seconds": seconds}
         before = _cpu_s(peer)
-        run = drive(address, dialect, window=load.window, tls=peer.tls, **ends)  # type: ignore[arg-type]  # one of the two
+        if load.kind == "connections":
+            run = drive_connections(address, dialect, connections=load.window, seconds=seconds)
+        else:
+            run = drive(address, dialect, window=load.window, tls=peer.tls, **ends)  # type: ignore[arg-type]  # one of the two
         spent = _cpu_s(peer)
         found = {
             "per_second": run.per_second, "p50_ms": run.p50_ms, "p99_ms": run.p99_ms, "messages": run.all_messages
@@ -117,9 +142,22 @@ def _cpu_s(peer: Peer) -> dict[str, float]:
     return found
 
 
-def _library(peer: Peer, load: Load, seconds: float) -> dict[str, float]:
-    words = ["--body", load.body_bytes, "--window", load.window, "--seconds", seconds, "--rate", load.rate]
-    return _run_client(["bench.library", *peer.library(), *words], seconds)
+def _library_arguments(peer: Peer, load: Load, seconds: float) -> list[object]:
+    client, address = peer.library()
+    words: list[object] = [
+        "--body",
+        load.body_bytes,
+        "--window",
+        load.window,
+        "--seconds",
+        seconds,
+        "--rate",
+        load.rate,
+    ]
+    if load.variant and client == "trimq":
+        address = peer.namesrv(load.topic)
+        words += ["--topic", load.topic]
+    return ["bench.library", client, address, *words]
 
 
 def _run_client(words: Sequence[object], seconds: float) -> dict[str, float]:
@@ -161,6 +199,8 @@ def side_by_side(brokers: Mapping[str, Open], loads: Sequence[str], *, rounds: i
                 name: stack.enter_context(opens(Path(home) / str(at)))
                 for at, (name, opens) in enumerate(brokers.items())
             }
+            for peer in peers.values():
+                stack.enter_context(peer.clients)
             found.about = [peer.about for peer in peers.values()]
             for at in range(rounds + 1):
                 for load in loads:
@@ -175,7 +215,8 @@ def _round(peers: Mapping[str, Peer], load: str, at: int, seconds: float, found:
     """Round 0 is the warm-up."""
     figures = {}
     for name in list(peers)[:: 1 if at % 2 else -1]:
-        warm = time.monotonic() + (0 if at else peers[name].warm_up_s)
+        warm_up_s = max(peers[name].warm_up_s, java_client.WARM_UP_S if LOADS[load].kind == "java" else 0)
+        warm = time.monotonic() + (0 if at else warm_up_s)
         failures = 0
         while name not in figures or time.monotonic() < warm:
             try:

@@ -8,15 +8,18 @@ here answer one queue's sends so), else right in the sum and smoothed at the edg
 
 from __future__ import annotations
 
+import copy
+import select
 import socket
 import ssl
 from collections import deque
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from time import perf_counter
 from typing import Protocol
 
-__all__ = ["Dialect", "Refused", "Run", "drive", "percentile"]
+__all__ = ["Dialect", "Refused", "Run", "drive", "drive_connections", "percentile"]
 
 _RECEIVE = 1 << 18
 _SILENCE_S = 15.0
@@ -78,6 +81,47 @@ def drive(
         link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
         dialect.hello(link)
         return _loop(link, dialect, window, seconds, messages)
+
+
+def drive_connections(address: tuple[str, int], dialect: Dialect, *, connections: int, seconds: float) -> Run:
+    """Keep one request in flight on each connection, with its own copy of `dialect`. Raises Refused, OSError."""
+    with ExitStack() as stack, select.epoll() as poll:
+        links: dict[int, tuple[socket.socket, Dialect]] = {}
+        for _ in range(connections):
+            link, own = stack.enter_context(socket.create_connection(address, _SILENCE_S)), copy.copy(dialect)
+            link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            own.hello(link)
+            link.settimeout(None)  # with a timeout, every call would poll first
+            links[link.fileno()] = link, own
+            poll.register(link, select.EPOLLIN)
+        begin = perf_counter()
+        count_from, end = begin + seconds * _WARM_UP_SHARE, begin + seconds
+        sent = dict.fromkeys(links, begin)
+        waits: list[float] = []
+        total = 0
+        for link, own in links.values():
+            link.sendall(own.requests(1))
+        while sent:
+            if not (ready := poll.poll(_SILENCE_S)):
+                raise Refused(f"silent for {_SILENCE_S:g} s with {len(sent)} requests in flight")
+            for fd, _ in ready:
+                link, own = links[fd]
+                if not (data := link.recv(4096)):
+                    raise Refused("the server closed a connection")
+                if not own.settled(data)[0]:
+                    continue
+                now = perf_counter()
+                total += 1
+                if now >= end:
+                    del sent[fd]
+                    continue
+                if now >= count_from:
+                    waits.append(now - sent[fd])
+                sent[fd] = now
+                link.sendall(own.requests(1))
+    waits.sort()
+    p50, p99 = percentile(waits, 0.5), percentile(waits, 0.99)
+    return Run(messages=len(waits), seconds=end - count_from, p50_ms=p50 * 1e3, p99_ms=p99 * 1e3, all_messages=total)
 
 
 def _loop(link: socket.socket, dialect: Dialect, window: int, seconds: float, wanted: int | None) -> Run:

@@ -10,14 +10,21 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
+from functools import cached_property
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from bench.thin import Dialect
 
-__all__ = ["Address", "NotToBeHad", "Open", "Peer", "Processes", "fill_backlog", "free_ports", "until"]
+if TYPE_CHECKING:
+    from bench.java_client import JavaRun
+
+__all__ = ["QUEUES", "Address", "NotToBeHad", "Open", "Peer", "Processes", "fill_backlog", "free_ports", "until"]
 
 Address = tuple[str, int]
+QUEUES = 8
+"""Of the topics to which applications send."""
 
 
 class NotToBeHad(Exception):
@@ -33,6 +40,13 @@ class Peer(ABC):
     """For how long it takes a load before it is measured."""
     tls: ssl.SSLContext | None = None
     """How a thin client speaks to it; None: in plain text."""
+    java: JavaRun | None = None
+    """Its Java client, from the first load that needs one."""
+
+    @cached_property
+    def clients(self) -> ExitStack:
+        """Ends the clients that are kept between runs."""
+        return ExitStack()
 
     @abstractmethod
     def processes(self) -> Mapping[str, int]:
@@ -49,6 +63,10 @@ class Peer(ABC):
     def library(self) -> Sequence[str]:
         """The arguments of `bench.library`: client and address."""
         raise NotToBeHad("not measured with its library")
+
+    def namesrv(self, topic: str) -> str:
+        """The name server's address, for Apache's clients. The topic exists by then, with `QUEUES` queues."""
+        raise NotToBeHad("it does not speak RocketMQ's protocol")
 
     def backlog(self) -> Sequence[str]:
         """The arguments of `bench.consume`: client, address and a new consumer group. The backlog is there by then."""

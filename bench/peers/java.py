@@ -1,6 +1,6 @@
-"""Kafka's and RocketMQ's own servers from Maven Central, the newest releases that it has whole.
+"""Kafka's and RocketMQ's own servers, and RocketMQ's client, from Maven Central: the newest releases that it has whole.
 
-`python -m bench.peers.java` fetches both; only that needs a network.
+`python -m bench.peers.java` fetches them; only that needs a network.
 """
 
 from __future__ import annotations
@@ -15,11 +15,12 @@ from bench.peers.base import NotToBeHad
 
 __all__ = ["VERSIONS", "java"]
 
-VERSIONS = {"kafka": "4.4.0", "rocketmq": "5.5.0", "rocketmq-proxy": "5.5.0"}
+VERSIONS = {"kafka": "4.4.0", "rocketmq": "5.5.0", "rocketmq-proxy": "5.5.0", "rocketmq-client": "5.5.0"}
 _ARTIFACTS: Mapping[str, Sequence[str]] = {
     "kafka": ["kafka_2.13"],
     "rocketmq": ["rocketmq-broker", "rocketmq-namesrv"],
     "rocketmq-proxy": ["rocketmq-proxy"],
+    "rocketmq-client": ["rocketmq-client"],
 }
 _HOME = Path(__file__).resolve().parents[2] / ".bench" / "java"
 _PLUGIN = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath"

@@ -32,11 +32,13 @@ class _Lines:
 
     def __init__(self, subject: str) -> None:
         self._subject = subject.encode()
-        self._rest = b""
+        self._rest = self._request = b""
 
     def hello(self, link: socket.socket) -> None:
+        inbox = b"%b%d" % (_INBOX, link.getsockname()[1])  # a shared one would get every connection's replies
+        self._request = self._request.replace(_INBOX, inbox, 1)
         link.sendall(b'CONNECT {"verbose":false,"pedantic":false,"headers":true,"no_responders":true}\r\n')
-        link.sendall(b"SUB %b.* 1\r\nPING\r\n" % _INBOX)
+        link.sendall(b"SUB %b.* 1\r\nPING\r\n" % inbox)
         declared = b""
         while b"PONG" not in declared:
             data = link.recv(1 << 16)

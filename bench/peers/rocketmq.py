@@ -12,13 +12,13 @@ from types import MappingProxyType
 import trio
 
 import trimq
-from bench.peers.base import Address, NotToBeHad, Peer, Processes, free_ports, until
+from bench.peers.base import QUEUES, Address, NotToBeHad, Peer, Processes, free_ports, until
 from bench.peers.java import VERSIONS, java
 from bench.peers.remoting import Pulls, Sends
 from bench.thin import Dialect, drive
 from trimq.errors import TrimqError
 
-__all__ = ["RocketMQ", "check_alone", "rocketmq"]
+__all__ = ["RocketMQ", "check_alone", "rocketmq", "rocketmq_synced"]
 
 _NODES = ("n0", "n1", "n2")
 _JAVA = (
@@ -43,6 +43,7 @@ class RocketMQ(Peer):
         self._ports, self._replication = ports[:3], ports[3:]
         self.running = Processes(home)
         self._filled = 0
+        self._topics: set[str] = set()
 
     def start(self) -> None:
         self._run("namesrv", "namesrv.NamesrvStartup", {"listenPort": self._namesrv})
@@ -56,7 +57,7 @@ class RocketMQ(Peer):
                 "listenPort": self._ports[at],
                 "haListenPort": self._replication[at],
                 "namesrvAddr": f"127.0.0.1:{self._namesrv}",
-                "waitTimeMillsInSendQueue": 10_000,  # a busy machine may be filled too; only pulls are measured
+                "waitTimeMillsInSendQueue": 10_000,  # on a busy machine it would refuse sends
                 "storePathRootDir": self._home / node / "store",
                 "storePathCommitLog": self._home / node / "store" / "commitlog",
                 **self.settings,
@@ -102,6 +103,27 @@ class RocketMQ(Peer):
         return self._address, Pulls(_TOPIC, batch=batch, messages=messages)
 
 
+class SyncedRocketMQ(RocketMQ):
+    """Acknowledges when the master has synced a message and one slave has received it."""
+
+    about = f"RocketMQ {VERSIONS['rocketmq']} (`SYNC_MASTER`, `SYNC_FLUSH`, 2 of 3 in sync)"
+    settings = MappingProxyType(
+        {"brokerRole": "SYNC_MASTER", "flushDiskType": "SYNC_FLUSH", "totalReplicas": 3, "inSyncReplicas": 2}
+    )
+
+    def namesrv(self, topic: str) -> str:
+        address = f"127.0.0.1:{self._namesrv}"
+
+        async def create() -> None:
+            async with trimq.connect(address) as client:
+                await client.admin.create_topic(topic, queues=QUEUES)
+
+        if topic not in self._topics:
+            trio.run(create)
+            self._topics.add(topic)
+        return address
+
+
 def check_alone() -> None:
     """Raises NotToBeHad where others could reach it."""
     if [name for _, name in socket.if_nameindex()] != ["lo"]:
@@ -109,12 +131,15 @@ def check_alone() -> None:
 
 
 @contextmanager
-def rocketmq(home: Path) -> Iterator[RocketMQ]:
+def rocketmq(home: Path, kind: type[RocketMQ] = RocketMQ) -> Iterator[RocketMQ]:
     check_alone()
-    peer = RocketMQ(home)
+    peer = kind(home)
     try:
         peer.start()
         until("a topic that takes messages", partial(peer.fill, 1), peer.running, within_s=150)
         yield peer
     finally:
         peer.running.stop()
+
+
+rocketmq_synced = partial(rocketmq, kind=SyncedRocketMQ)

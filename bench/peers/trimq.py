@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 import trimq
-from bench.peers.base import Address, NotToBeHad, Open, Peer, fill_backlog
+from bench.peers.base import QUEUES, Address, NotToBeHad, Open, Peer, fill_backlog
 from bench.peers.grpc import GrpcSends
 from bench.peers.remoting import Pulls, Sends
 from bench.thin import Dialect, drive
@@ -40,6 +40,7 @@ class Trimq(Peer):
         self._account = account
         self._grpc = grpc
         self._filled = 0
+        self._topics: set[str] = set()
         self._groups = 0
 
     def leader(self) -> Address:
@@ -56,10 +57,10 @@ class Trimq(Peer):
         """The leader first."""
         return {node: self.cluster.pids[node] for node in self.cluster.nodes}
 
-    def create_topic(self, name: str) -> None:
+    def create_topic(self, name: str, queues: int = 1) -> None:
         async def main() -> None:
             async with trimq.connect(self.cluster.namesrv_address) as client:
-                await client.admin.create_topic(name, queues=1)
+                await client.admin.create_topic(name, queues=queues)
 
         trio.run(main)
 
@@ -79,6 +80,13 @@ class Trimq(Peer):
     def library(self) -> Sequence[str]:
         self.leader()
         return ["trimq", self.cluster.namesrv_address]
+
+    def namesrv(self, topic: str) -> str:
+        self.leader()
+        if topic not in self._topics:
+            self.create_topic(topic, QUEUES)
+            self._topics.add(topic)
+        return self.cluster.namesrv_address
 
     def backlog(self) -> Sequence[str]:
         if not self._groups:

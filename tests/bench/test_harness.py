@@ -18,7 +18,7 @@ from bench.peers.nats import _Publishes as NatsPublishes
 from bench.peers.rabbitmq import _Publishes as RabbitPublishes
 from bench.peers.remoting import Pulls, Sends
 from bench.peers.trimq import PURE, opener
-from bench.thin import Refused, drive
+from bench.thin import Refused, drive, drive_connections
 from trimq.message.batch import iter_batch
 from trimq.wire.command import decode, response_to
 from trimq.wire.signature import Credentials, is_signed
@@ -129,6 +129,14 @@ def test_the_thin_client_counts_what_was_answered(window: int) -> None:
     assert run.per_second == pytest.approx(run.messages / run.seconds)
 
 
+def test_connections_count_what_was_answered() -> None:
+    server = Echo()
+    run = drive_connections(server.address, Sends("t", 10), connections=1, seconds=0.2)
+    server.close()
+    assert 0 < run.messages < run.all_messages
+    assert 0 < run.p50_ms <= run.p99_ms
+
+
 def test_a_server_that_hangs_up_is_no_figure() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
@@ -169,11 +177,12 @@ def test_the_page_says_what_was_not_measured_and_why(tmp_path: Path) -> None:
     results = {BOTH: SideBySide(failed={LOAD: "no nats-server"})}
     path = tmp_path / "performance.md"
     path.write_text("# P\n<!-- figures begin -->\nold\n<!-- figures end -->\ntail\n")
-    publish(path, table(GOALS, results))
+    publish(path, table(GOALS, results, verdicts=False))
     text = path.read_text()
     assert text.count("not measured: ") == len(GOALS)
     assert "not measured: no nats-server" in text
     assert "old" not in text
+    assert not {"≥", "goal", "verdict"} & set(text.split())
     assert text.endswith("tail\n")
 
 
@@ -203,6 +212,7 @@ def test_pure_python_means_that_nothing_compiled_is_found() -> None:
 @pytest.mark.slow
 def test_a_cluster_is_measured() -> None:
     loads = ["100 B, 256 in flight", "pull 32 × 1 KiB", "library, 1 KiB, 256 in flight"]
+    loads += ["mq.send, 64 asyncio tasks", "1 KiB, 200 connections, one in flight each"]
     found = side_by_side({"trimq": opener()}, loads, rounds=1, seconds=0.5)
     assert found.failed == {}
     for load in loads:
