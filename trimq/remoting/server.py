@@ -31,7 +31,7 @@ from trimq.env import BROKEN, Network, Stream, TaskStatus
 from trimq.errors import FrameTooLarge, ProtocolError
 from trimq.logs import ThrottledLog
 from trimq.remoting.listening import ServerLimits, host_of, serve_streams
-from trimq.remoting.outbox import Outbox
+from trimq.remoting.outbox import CHUNK_BYTES, Outbox
 from trimq.remoting.tls import ServerTls
 from trimq.remoting.unknown_protocols import HTTP1_REFUSAL, FirstBytes, sniff
 from trimq.wire.codes import ResponseCode
@@ -243,6 +243,13 @@ class Connection:
         if self.closed:
             self.lost = True
             return
+        queues = self._passing or self._writing or self._outbox.size or len(frame) > CHUNK_BYTES
+        if self._send_promptly is not None and not queues:
+            sent = self._send_promptly(frame)
+            if sent == len(frame):
+                self.last_activity = trio.current_time()
+                return
+            frame = frame[sent:]
         self._outbox.put(frame)
         self._server.held(self, len(frame))
         if not self._passing:
@@ -383,8 +390,10 @@ class Connection:
         except FrameTooLarge as error:
             await self._explain(error)
             raise
-        self._note_progress(len(data), frames)
-        self._server.held(self, decoder.pending_bytes - before)
+        pending = decoder.pending_bytes
+        self._note_progress(len(data), frames, pending)
+        if pending != before:
+            self._server.held(self, pending - before)
         if frames:
             self._screened = False
         if before + len(data) > MAX_HEADER_BYTES:
@@ -399,7 +408,7 @@ class Connection:
                         return
                     self._serve(service, frames[at : at + limit])
                     await trio.lowlevel.checkpoint()
-        if not self._screened and decoder.pending_length > SCREENED_BYTES:
+        if pending and not self._screened and decoder.pending_length > SCREENED_BYTES:
             self._screen()
         if self._outbox.size > self._server.limits.queued_high_bytes and not self.closed:
             await self._wait_for_capacity()
@@ -457,12 +466,12 @@ class Connection:
                 self._server.introduced(self)
         finally:
             self._passing = False
-            if self._outbox:
+            if self._outbox.size:
                 self._send_now()
 
-    def _note_progress(self, received: int, frames: list[bytes]) -> None:
+    def _note_progress(self, received: int, frames: list[bytes], pending: int) -> None:
         self.last_activity = now = trio.current_time()
-        if not self.decoder.pending_bytes:
+        if not pending:
             self.half_frame_since = math.inf
             return
         self.half_frame_bytes += received
