@@ -186,7 +186,8 @@ class Wiring:
             consuming.send_back,
             producing.transactions,
         )
-        routes = accounts.audited(self._routes(replica, producing))
+        plain = PlainSends(self.admission.sends, self.config, producing.pipeline.idle, replica.counters.took)
+        routes = accounts.audited(self._routes(replica, producing, plain))
         dispatcher = add(
             Dispatcher(
                 replicator,
@@ -197,6 +198,7 @@ class Wiring:
                 replica.counters,
                 replica.access,
                 QueueForwarder(self.config.broker_name, self.state, replicator, replica.queues.owners),
+                plain,
             )
         )
         logical.start_task = dispatcher.start_task
@@ -378,10 +380,9 @@ class Wiring:
         add(MasterSlaveAdmin(replica))
         add(InSyncRecorder(replica))
 
-    def _routes(self, replica: ReplicaContext, producing: _Producing) -> dict[int, RequestRoute]:
+    def _routes(self, replica: ReplicaContext, producing: _Producing, plain: PlainSends) -> dict[int, RequestRoute]:
         """The declared routes, with the compiled path in front of ordinary sends."""
         routes = make_routes(self._components, replica.pools, replica.access, self.config.admin_allow)
-        plain = PlainSends(self.admission.sends, self.config, producing.pipeline.idle, replica.counters.took)
         routes[RequestCode.SEND_MESSAGE_V2] = replace(routes[RequestCode.SEND_MESSAGE_V2], take=plain.take)
         ends = routes[RequestCode.END_TRANSACTION]
         routes[RequestCode.END_TRANSACTION] = replace(ends, at_once=producing.transactions.end_at_once)

@@ -1,4 +1,4 @@
-"""The compiled path: admits the plain sends of one read together, without an object per message.
+"""The compiled path: admits the plain sends of one read, or of several connections, together.
 
 The compiled module (`fast_path.pyx`) parses and packs, and decides nothing. A send that may be a duplicate or needs a
 step of the produce pipeline ends the run and is served by itself. Either way the same bytes are stored and the same
@@ -63,38 +63,59 @@ class PlainSends:
         """None: not on this machine, or not with this broker's address."""
         return self._take if self._sends.compiled else None
 
+    def are_plain(self, reply: ReplyTo, frames: Sequence[bytes]) -> bool:
+        """Whether these frames have the form of one run. Some of them may still be left to the ordinary path."""
+        if make_run is None or not self._sends.compiled or len(born_host(reply.peer)) != V4_BYTES:
+            return False
+        return make_run(frames, 0, len(frames), self._config.max_message_bytes, self._sends.stamp).count == len(frames)
+
+    def take_many(self, replies: Sequence[ReplyTo], frames: Sequence[bytes], first: int) -> int:
+        """`take` for sends that `are_plain`, from several connections: one reply for each frame."""
+        if (run := self._read(frames, first)) is None:
+            return 0
+        replies = replies[first : first + run.count]
+        return self._admit(run, [born_host(reply.peer) for reply in replies], replies)
+
     def _take(self, reply: ReplyTo, frames: Sequence[bytes], first: int) -> int:
         """Admit sends from frame number `first` on; returns how many, perhaps none. Never refuses."""
+        host = born_host(reply.peer)
+        if len(host) != V4_BYTES or (run := self._read(frames, first)) is None:
+            return 0
+        return self._admit(run, [host] * run.count, (reply,))
+
+    def _read(self, frames: Sequence[bytes], first: int) -> SendRun | None:
         assert make_run is not None
         if not self._idle():
-            return 0
+            return None
         run = make_run(frames, first, self._most, self._config.max_message_bytes, self._sends.stamp)
+        if not run.count:
+            self._most = 1
+            return None
+        return run
+
+    def _admit(self, run: SendRun, born_hosts: list[bytes], replies: Sequence[ReplyTo]) -> int:
+        """Admit sends from the beginning of a run, as many as are new; returns how many.
+
+        `replies`: one for each send, or one for all. What may be a duplicate or must be refused is left to
+        `put_elements`.
+        """
         try:
-            taken = self._admit(run, reply, born_host(reply.peer)) if run.count else 0
+            term = self._leader_term.leading
         except NotLeading:
             return 0
-        self._most = min(2 * self._most, _MOST) if taken else 1
-        for topic, count, size in run.by_topic(taken):
-            self._took(count, size, topic.decode())
-        return taken
-
-    def _admit(self, run: SendRun, reply: ReplyTo, born_host: bytes) -> int:
-        """Admit sends from the beginning of a run, as many as are new; returns how many. The answers go to `reply`.
-
-        Raises `NotLeading`. Never refuses: what may be a repeat or is to be refused is left to `put_elements`.
-        """
-        term = self._leader_term.leading
-        if len(born_host) != V4_BYTES:
-            return 0
-        infos = [term.view.topic(topic) for topic in run.topics]
-        run.end_at_queues([info.write_queues if info is not None and info.plain_sends else 0 for info in infos])
-        tids = [info.tid if info is not None else -1 for info in infos]
-        multi_tags = [info is not None and info.filter_type == MULTI_TAG for info in infos]
-        numbers = self._next_numbers(term, run.sequences())
+        queues, tids, multi_tags = [], [], []
+        for name in run.topics:
+            info = term.view.topic(name)
+            queues.append(info.write_queues if info is not None and info.plain_sends else 0)
+            tids.append(info.tid if info is not None else -1)
+            multi_tags.append(info is not None and info.filter_type == MULTI_TAG)
+        run.end_at_queues(queues)
+        numbers = self._next_numbers(term, run.sequences()) if run.numbered else []
         keys: list[int | None] = []
         if not run.numbered:
             enabled = self._leader_term.state.id_window.enabled
             keys = self._sends.duplicates.new_keys(term, run.keys(id_key)) if enabled else [None] * run.count
+        parts = self._leader_term.responses.parts[run.serialize]
         count, done = len(numbers) or len(keys), 0
         while done < count:
             try:
@@ -104,16 +125,23 @@ class PlainSends:
             capacity = CLOSE_RECORDS - len(batch.records)
             end = run.fitting(done, batch.cost, batch.limit, capacity, RECORD_BYTES, RUN_BYTES)
             end = min(count, max(end, done + 1))  # what is too large for company has a batch of its own
-            ids = self._sends.ids.new_ids(run.without_id(done, end))
-            pack = partial(run.pack, done, end, tids, multi_tags, ids, [born_host] * end)
+            ids = self._sends.ids.new_ids(missing) if (missing := run.without_id(done, end)) else []
+            pack = partial(run.pack, done, end, tids, multi_tags, ids, born_hosts)
             places = self._sends.place_run(term, batch, pack, numbers[done:end], keys[done:end])
-            frames, opaques = run.responses(done, end, *self._leader_term.responses.parts[run.serialize])
-            if opaques:
-                response = RunResponse(reply, opaques, run.serialize, is_trimq=run.numbered)
+            step = end - done if len(replies) == 1 else 1
+            for first in range(done, end, step):
+                frames, opaques = run.responses(first, first + step, *parts)
+                if not opaques:
+                    break
+                response = RunResponse(replies[first % len(replies)], opaques, run.serialize, run.numbered)
                 batch.responses.append((response, frames))
                 if not run.numbered:
-                    term.unheard.add(places[0][2], batch.at, response)
+                    after = places[first + step - done][2] if first + step < end else batch.at
+                    term.unheard.add(places[first - done][2], after, response)
             done = end
+        self._most = min(2 * self._most, _MOST) if done else 1
+        for topic, messages, size in run.by_topic(done):
+            self._took(messages, size, topic.decode())
         return done
 
     def _next_numbers(self, term: Term, sequences: Sequence[Sequenced]) -> list[tuple[Sequenced, int]]:

@@ -30,6 +30,7 @@ import trio
 
 from broker.auth.rights import OPEN
 from broker.hooks import Component, background_task
+from broker.log.plain_sends import PlainSends
 from broker.log.requests import OutcomeUnknown, born_host, leader_ext
 from broker.queues.resolver import QueueElsewhere
 from broker.replication.base import (
@@ -48,6 +49,7 @@ from broker.server.metrics import Counters
 from broker.server.queue_forwarding import QueueForwarder
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, RequestRoute, Slow
+from broker.server.send_gatherer import SendGatherer
 from trimq.errors import ProtocolError
 from trimq.remoting.request_limits import RequestLimits
 from trimq.remoting.server import Connection, ReplyTo
@@ -154,7 +156,9 @@ class Dispatcher(Component):
         counters: Counters,
         access: Access,
         queue_forwarder: QueueForwarder,
+        plain_sends: PlainSends,
     ) -> None:
+        self._gatherer = SendGatherer(plain_sends, replicator.proposals, self._route)
         self._queue_forwarder = queue_forwarder
         self._task_count = self._task_bytes = 0
         self._tasks: trio.Nursery | None = None
@@ -223,6 +227,11 @@ class Dispatcher(Component):
         if self._access.on:
             frames = self._access.admitted(reply, frames, self._rights)
             logged_in = getattr(reply, "known", True) or any(map(self._needed_login, frames))
+        if forwarded or not self._gatherer.offer(reply, frames, self._tasks):
+            self._route(reply, frames, forwarded=forwarded)
+        return logged_in
+
+    def _route(self, reply: ReplyTo, frames: Sequence[bytes], *, forwarded: bool = False) -> None:
         routes = self._routes
         served = 0
         for number, frame in enumerate(frames):
@@ -239,7 +248,6 @@ class Dispatcher(Component):
                 self._serve_hot(route, frame, reply)
             else:
                 self._enqueue(route, frame, reply)
-        return logged_in
 
     def _needed_login(self, frame: bytes) -> bool:
         """Whether an admitted frame had its signature checked: responses and open requests are admitted without."""

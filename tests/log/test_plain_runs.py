@@ -93,7 +93,8 @@ class Server:
             spend_credit=Compaction(served).spend,
         )
         self._single = SendProcessor(served, pipeline, lambda *_: None)
-        self._take = PlainSends(admission.sends, self.config, pipeline.idle, self.counters.took).take if runs else None
+        self.plain = PlainSends(admission.sends, self.config, pipeline.idle, self.counters.took)
+        self._take = self.plain.take if runs else None
         self.batches = 0
         plain_batch = admission.sends.plain_batch
 
@@ -373,6 +374,23 @@ def test_every_send_of_a_run_hears_what_became_of_it(outcome: WriteOutcome, form
         assert {response.code for response in server.client.got} != {0}
     assert both[0].client.got == both[1].client.got
     assert both[1].taken == 9
+
+
+@pytest.mark.parametrize("lost", [0, 1, 2])
+def test_a_run_of_several_connections_remembers_the_sender_of_each_message(lost: int) -> None:
+    """Only the message whose connection was lost is a duplicate when it comes again. The run spans two entries."""
+    server = Server(runs=True, segment_bytes=64 << 10)
+    clients = [Client() for _ in range(3)]
+    given = [frame({"i": f"UNIQ_KEY\x01{n}\x02"}, body=bytes(2_500), top={"opaque": n}) for n in range(30)]
+    assert server.plain.take_many(clients * 10, given, 0) == 30
+    clients[lost].close(lost=True)
+    server.replica.flush()
+    for number, client in enumerate(clients):
+        assert number == lost or [response.opaque for response in client.got] == list(range(number, 30, 3))
+    server.serve(given)
+    server.replica.flush()
+    duplicates = [response.opaque for response in server.client.got if "dup" in response.ext]
+    assert sorted(duplicates) == list(range(lost, 30, 3))
 
 
 def test_a_whole_read_is_one_answer() -> None:
