@@ -19,12 +19,12 @@ from msgspec.structs import replace
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.send import SendProcessor
+from broker.features.send_order import SendOrder
 from broker.features.transit import TransitForwarder
 from broker.hooks import on_connection_closed
 from broker.log.requests import Response
 from broker.metadata.queue_mapping import Chain
 from broker.metadata.topics import LogicalTopic
-from broker.queues.owners import WAIT_S
 from broker.queues.produce import is_deferred
 from broker.server.request import Refused, Request, TypedRequest
 from broker.server.routes import Slow
@@ -79,8 +79,7 @@ class LogicalSends(Feature):
         self._owners = self._queues.owners
         self._sends = sends
         self._transit = transit
-        self._last_sends: dict[tuple[str, str, int, str], trio.Event] = {}
-        """(Client, topic, queue, step) → set when the newest send has its place, and the next one may take its own."""
+        self._order = SendOrder()
         self._relays: set[Connection] = set()  # membership only
         """The connections over which other replica groups have forwarded sends."""
 
@@ -92,22 +91,7 @@ class LogicalSends(Feature):
         # A send may come back to a group that waits for its response, so each step of its way has a line of its own.
         step = f"{request.ext.get('hops')} {request.ext.get('lo')}"
         line = request.ext.get("origin", request.reply.peer), header.topic, header.queue_id, step
-        before, placed, came = self._last_sends.get(line), trio.Event(), trio.current_time()
-        self._last_sends[line] = placed
-
-        async def send() -> bytes | None:
-            try:
-                if before is not None:
-                    await before.wait()
-                if trio.current_time() - came > WAIT_S:
-                    raise Refused(ResponseCode.SYSTEM_BUSY, "[OVERLOAD]earlier sends to this queue wait: try again")
-                return await self._send(header, placed, request)
-            finally:
-                placed.set()
-                if self._last_sends.get(line) is placed:
-                    del self._last_sends[line]
-
-        return send()
+        return self._order.join(line, lambda placed: self._send(header, placed, request))
 
     @on_connection_closed
     def closed(self, connection: Connection) -> None:

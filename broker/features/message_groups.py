@@ -15,15 +15,14 @@ from msgspec.structs import replace
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.peers import Peers
+from broker.features.send_order import SendOrder
 from broker.hooks import leader_task
 from broker.metadata.topics import Topic
 from broker.queues.backlog import Backlog
 from broker.queues.keys import adopt_key_rule, may_adopt_key_rule
-from broker.queues.owners import WAIT_S
-from broker.server.request import Refused, Request
+from broker.server.request import Request
 from trimq.message import names
 from trimq.wire.body.group import KEY_RULE, Hello
-from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.send import SendHeader
 
 __all__ = ["MessageGroups"]
@@ -41,29 +40,13 @@ class MessageGroups(Feature):
         super().__init__(replica)
         self._peers = peers
         self._backlog = backlog
-        self._last_sends: dict[tuple[str, str, str, int], trio.Event] = {}
-        """(Client, topic, replica group, queue) → set when the newest forwarded send has its response."""
+        self._order = SendOrder()
 
     def forward(self, request: Request) -> Awaitable[bytes | None]:
         """The work for a send with `keyOwner`; it has to be awaited. A client's sends to one queue keep their order."""
         header = SendHeader.from_ext(request.ext)
         line = request.reply.peer, header.topic, header.key_owner, header.queue_id
-        before, done, came = self._last_sends.get(line), trio.Event(), trio.current_time()
-        self._last_sends[line] = done
-
-        async def send() -> bytes | None:
-            try:
-                if before is not None:
-                    await before.wait()
-                if trio.current_time() - came > WAIT_S:
-                    raise Refused(ResponseCode.SYSTEM_BUSY, "[OVERLOAD]earlier sends to this queue wait: try again")
-                return await self._forward(request, header)
-            finally:
-                done.set()
-                if self._last_sends.get(line) is done:
-                    del self._last_sends[line]
-
-        return send()
+        return self._order.join(line, lambda _: self._forward(request, header))
 
     async def _forward(self, request: Request, header: SendHeader) -> bytes:
         owners = self._queues.owners
