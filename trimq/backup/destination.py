@@ -15,7 +15,7 @@ from msgspec.structs import replace
 import trimq
 from trimq.backup.cluster import BrokerLayout, is_trimq, replica_groups
 from trimq.errors import BadRequest
-from trimq.message.names import DEFAULT_TOPIC, LOGICAL_GROUP, RETRY_PREFIX, retry_topic
+from trimq.message.names import DEFAULT_TOPIC, LOGICAL_GROUP, group_of_retry, pop_retry_owners, retry_topic
 from trimq.message.pop import pop_retry_topic
 from trimq.remoting.catalog import read_catalog
 from trimq.wire.body.catalog import SUBSCRIPTION, CatalogEntry
@@ -84,8 +84,8 @@ class Destination:
             self._renamed[name, old] = new
             topics[new] = replace(topics.pop(old), topicName=new)
             groups.setdefault(group, {"groupName": group})
-            if needs_groups:  # it takes a send to a retry topic only for a consumer group of that whole name
-                helper = new.removeprefix(RETRY_PREFIX)
+            # It takes a send to a retry topic only for a consumer group of that whole name.
+            if needs_groups and (helper := group_of_retry(new)):
                 groups.setdefault(helper, {"groupName": helper, "retryQueueNums": 0})
             elif has_subscriptions and "+" not in old:
                 record = SubscriptionRecord(group=group, topic=topic, mode="pop")
@@ -95,14 +95,12 @@ class Destination:
 
 def _pop_owner(topic: str, broker: BrokerLayout) -> tuple[str, str] | None:
     """The consumer group and the topic whose pop retries a topic holds, if it does."""
-    rest = topic.removeprefix(RETRY_PREFIX)
-    if rest == topic or rest in broker.groups:
+    readings = pop_retry_owners(topic, sorted(broker.offsets))
+    if "+" in topic:
+        return readings[0] if readings else None
+    if group_of_retry(topic) in broker.groups:
         return None
-    if "+" in rest:
-        group, _, origin = rest.partition("+")
-        return group, origin
     # The name is ambiguous. The owner has offsets in this topic or, if it has not popped since, in the original one.
-    readings = [(group, rest[len(group) + 1 :]) for group in sorted(broker.offsets) if rest.startswith(f"{group}_")]
     found = [each for each in readings if topic in broker.offsets[each[0]]]
     found = found or [(group, origin) for group, origin in readings if origin in broker.offsets[group]]
     return found[0] if found else None

@@ -7,6 +7,7 @@ RocketMQ's rule. A pop retry topic, `%RETRY%group+topic`, is the only name with 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from typing import Final
 
 from trimq.errors import BadName
@@ -35,6 +36,7 @@ __all__ = [
     "is_system_topic",
     "is_users_topic",
     "owned_by",
+    "pop_retry_owners",
     "reply_topic",
     "retry_topic",
 ]
@@ -170,6 +172,20 @@ def owned_by(topic: str) -> str | None:
         if topic.startswith(prefix):
             return topic.removeprefix(prefix).partition("+")[0]
     return None
+
+
+def pop_retry_owners(topic: str, groups: Iterable[str]) -> list[tuple[str, str]]:
+    """Each (consumer group, topic) whose pop retries may have this name.
+
+    `%RETRY%group+topic` has one reading. `%RETRY%group_topic` has one for each of `groups` that fits.
+    """
+    name = topic.removeprefix(RETRY_PREFIX)
+    if name == topic:
+        return []
+    group, plus, origin = name.partition("+")
+    if plus:
+        return [(group, origin)]
+    return [(group, name[len(group) + 1 :]) for group in groups if name.startswith(f"{group}_")]
 
 
 def holds_work(topic: str, cluster: str, broker_name: str) -> bool:
