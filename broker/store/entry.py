@@ -33,6 +33,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from enum import IntEnum
+from io import BytesIO
 from typing import Final
 
 from msgspec import Struct
@@ -85,6 +86,7 @@ GAP: Final = 2
 _HEADER = struct.Struct(">IIBBHIQQQQIIII")
 _WITHOUT_CRC = struct.Struct(">IIBBHIQQQQIII")
 _U32 = struct.Struct(">I")
+_NO_HEADER = bytes(HEADER_BYTES)
 
 
 class EntryKind(IntEnum):
@@ -241,19 +243,23 @@ def seal_entry(
     `lineage` is the 32-bit tag. `records` may hold several records per element, so their number is given apart.
     The caller keeps the limits (`BODY_MAX_BYTES`, `RECORDS_MAX_COUNT`) and the segment's end (`fits`).
     """
-    body = b"".join((*records, control)) if records else control
-    assert len(body) <= BODY_MAX_BYTES, len(body)
-    assert record_count <= RECORDS_MAX_COUNT, record_count
-    flags = CONTROL if control else 0
-    index, position, length, body_crc = prev.index + 1, prev.end, len(body), crc32(body)
-    head = _WITHOUT_CRC.pack(
-        HEADER_BYTES, MAGIC, kind, flags, record_count, length,
-        index, term, position, commit_hint, lineage, prev.crc, body_crc,
-    )  # fmt: skip
-    crc = crc32(head)
+    # BytesIO takes over a bytes object that nobody else holds, and gives it back: the records are copied once.
+    data = BytesIO(b"".join((_NO_HEADER, *records, control)))
+    with data.getbuffer() as view:
+        length, body_crc = len(view) - HEADER_BYTES, crc32(view[HEADER_BYTES:])
+        assert length <= BODY_MAX_BYTES, length
+        assert record_count <= RECORDS_MAX_COUNT, record_count
+        flags = CONTROL if control else 0
+        index, position = prev.index + 1, prev.end
+        head = _WITHOUT_CRC.pack(
+            HEADER_BYTES, MAGIC, kind, flags, record_count, length,
+            index, term, position, commit_hint, lineage, prev.crc, body_crc,
+        )  # fmt: skip
+        crc = crc32(head)
+        view[:HEADER_BYTES] = head + _U32.pack(crc)
     return Entry(
         index, term, int(kind), flags, record_count, position, commit_hint, lineage, prev.crc, body_crc, crc, length,
-        b"".join((head, _U32.pack(crc), body)), position + HEADER_BYTES + length, length - len(control),
+        data.getvalue(), position + HEADER_BYTES + length, length - len(control),
     )  # fmt: skip
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+import tracemalloc
 
 import pytest
 from hypothesis import given
@@ -117,3 +118,14 @@ def test_any_bytes_parse_or_raise_damage(data: bytes) -> None:
 def test_the_lineage_tag_is_32_bits_of_the_lineage() -> None:
     assert lineage_tag(1) != lineage_tag(2)
     assert 0 <= lineage_tag((1 << 64) - 1) < 1 << 32
+
+
+def test_sealing_copies_the_records_once() -> None:
+    records = [bytes(1024)] * 256
+    tracemalloc.start()
+    try:
+        entry = seal_entry(kind=EntryKind.MESSAGES, prev=START, term=1, lineage=1, commit_hint=0, records=records)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < 1.5 * len(entry.data)
