@@ -47,6 +47,7 @@ __all__ = [
     "encode_frame",
     "encode_message",
     "entry_id_fields",
+    "frame_parts",
     "split_frame",
     "take_entry_id",
     "take_int",
@@ -88,11 +89,16 @@ _REFERENCES: Final = dict.fromkeys((25, 28, 29, 256), _refuse)
 
 def encode_frame(header: Sequence[Any], body: Sequence[bytes | memoryview] = ()) -> bytes:
     """One whole frame, length word included."""
+    return b"".join(frame_parts(header, body))
+
+
+def frame_parts(header: Sequence[Any], body: Sequence[bytes | memoryview]) -> tuple[bytes | memoryview, ...]:
+    """The same in parts, without a copy of the body."""
     head = cbor2.dumps(header, canonical=True)
     assert len(head) <= HEADER_MAX_BYTES, "peer header too long"
     size = 4 + len(head) + sum(map(len, body))
     assert size <= FRAME_MAX_BYTES, "peer frame too long"
-    return b"".join((_WORDS.pack(size, CBOR_HEADER << 24 | len(head)), head, *body))
+    return _WORDS.pack(size, CBOR_HEADER << 24 | len(head)), head, *body
 
 
 def split_frame(frame: bytes | memoryview) -> tuple[list[Any], memoryview]:

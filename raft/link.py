@@ -20,7 +20,7 @@ from typing import Any
 import trio
 from msgspec import Struct
 
-from raft.codec import CodecError, FrameReader, encode_frame
+from raft.codec import CodecError, FrameReader, encode_frame, frame_parts
 from raft.env import BROKEN, PeerStream, PromptPeerStream, Signal
 
 __all__ = [
@@ -131,7 +131,10 @@ class PeerLink:
         if session is None or group not in self.groups or session.data_bytes >= DATA_QUEUE_MAX_BYTES:
             self.dropped += 1
             return False
-        frame = encode_frame([APP if app else MESSAGE, group, *fields], body)
+        parts = frame_parts([APP if app else MESSAGE, group, *fields], body)
+        if prompt and session.send_parts_now(parts):
+            return True
+        frame = b"".join(parts)
         session.data.append(frame)
         session.data_bytes += len(frame)
         if prompt:
@@ -185,6 +188,7 @@ class PeerSession:
         self._link = link
         self._stream = stream
         self._prompt = stream if isinstance(stream, PromptPeerStream) else None
+        self._gather: Callable[[Sequence[bytes | memoryview]], int] | None = getattr(stream, "send_parts_now", None)
         self._reader = reader
         self._sending = False
         """The sender is at it."""
@@ -223,6 +227,18 @@ class PeerSession:
         """Send what is queued, as far as it goes without waiting; the sender does the rest."""
         if self._sending or not self._sent_now():
             self.wake.set()
+
+    def send_parts_now(self, parts: Sequence[bytes | memoryview]) -> bool:
+        """Send a frame without joining its parts, if nothing is ahead of it. False: it has to be queued."""
+        if self._gather is None or self._sending or self._rest or self.urgent or self.control or self.data:
+            return False
+        self._link.sent_frames += 1
+        self.last_sent = self._now()
+        sent = self._gather(parts)
+        if sent < sum(map(len, parts)):
+            self._rest = b"".join(parts)[sent:]
+            self.wake.set()
+        return True
 
     def _sent_now(self) -> bool:
         """Send without waiting, once; False when there is more to do."""

@@ -16,7 +16,7 @@ from raft.endpoint import Mismatch
 from raft.link import Address
 from raft.login import ClusterKey
 from raft.transport import PeerTransport, TransportConfig
-from tests.support.network import MemoryNetwork
+from tests.support.network import MemoryNetwork, PromptStream
 
 pytestmark = pytest.mark.trio
 
@@ -138,10 +138,19 @@ async def test_control_messages_of_all_groups_leave_in_one_frame_before_data(aut
         assert both.b.link(A).received_frames - frames == 3
 
 
+@pytest.mark.parametrize("gathers", [False, True])
 @pytest.mark.parametrize("prompt_bytes", [0, 7, 100, 1 << 20])
 async def test_prompt_messages_stay_in_order_whatever_goes_out_at_once(
-    prompt_bytes: int, autojump_clock: MockClock
+    prompt_bytes: int, gathers: bool, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    uncopied = []
+
+    def send_parts_now(stream: PromptStream, parts: Sequence[bytes]) -> int:
+        uncopied.append(parts[-1] is body)
+        return stream.send_now(b"".join(parts))
+
+    if gathers:
+        monkeypatch.setattr(PromptStream, "send_parts_now", send_parts_now, raising=False)
     one, two = Party("n0"), Party("n1")
     async with pair(g=(one, two)) as both:
         both.net.prompt_bytes = prompt_bytes
@@ -158,6 +167,7 @@ async def test_prompt_messages_stay_in_order_whatever_goes_out_at_once(
         await trio.sleep(0.1)
         assert [message for message in two.got if message[0][0] == "entries"] == sent
         assert [fields[1] for fields, _body in two.got if fields[0] == "reply"] == list(range(0, 60, 7))
+    assert set(uncopied) == ({True} if gathers else set())
 
 
 async def test_what_is_sent_promptly_leaves_in_this_very_pass_with_what_waits(autojump_clock: MockClock) -> None:
