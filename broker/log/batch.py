@@ -473,7 +473,10 @@ class PendingBatches:
 
     def applied(self, index: int) -> None:
         """Entries up to `index` are applied."""
-        settled, replies = self._settled, Replies()
+        settled = self._settled
+        if not settled:
+            return
+        replies = Replies()
         while settled and settled[0].index <= index:
             for callback in settled.popleft().when_applied:
                 callback(OK, replies)

@@ -38,8 +38,10 @@ class CommitMark:
     def advance(self, index: int, term: int, crc: int) -> None:
         self.index = index
         if self._write is not None:
-            with suppress(OSError):  # the log's own writes report a failing disk
+            try:
                 self._write(0, _MARK.pack(index, term, crc))
+            except OSError:  # the log's own writes report a failing disk
+                pass
 
 
 @asynccontextmanager

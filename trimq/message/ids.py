@@ -81,9 +81,10 @@ class IdSource:
             ids.append(self.new_id())
             head, counter = ids[-1][:-4], self._counter
             more = min(count - len(ids), 0xFFFF - counter)
-            digits = struct.pack(f">{more}H", *range(counter + 1, counter + 1 + more)).hex(" ", 2).upper()
-            ids += [head + each for each in digits.split()]
-            self._counter = counter + more
+            if more:
+                digits = struct.pack(f">{more}H", *range(counter + 1, counter + 1 + more)).hex(" ", 2).upper()
+                ids += (head + digits.replace(" ", f" {head}")).split(" ")
+                self._counter = counter + more
         return ids
 
 

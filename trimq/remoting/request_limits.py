@@ -124,6 +124,8 @@ def _all_small(frames: Sequence[bytes]) -> bool:
 
     A frame begins with the form and the length of its header: among frames of one form, the greatest has the longest.
     """
+    if len(frames) == 1:
+        return frames[0][1:4] <= _SMALL_HEADER and len(frames[0]) <= DEFAULT_LIMIT.size
     greatest = max(frames)
     return (
         greatest[1:4] <= _SMALL_HEADER
