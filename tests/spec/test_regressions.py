@@ -59,3 +59,7 @@ def test_a_push_consumer_gets_each_message_once_when_its_topic_is_recreated_with
 
 def test_a_new_leader_does_not_repeat_a_reset_that_the_group_has_followed() -> None:
     check(CreateTopic(), Send(), Join(), Leave(), Reset(), Join(), Leave(), Restart())
+
+
+def test_a_disconnected_producer_follows_a_logical_topic_that_is_recreated_as_a_plain_one() -> None:
+    check(CreateTopic(kind="logical"), Send(), Restart(), SendDelayed(key="k1"), RecreateTopic(), Send())

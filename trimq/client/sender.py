@@ -317,8 +317,11 @@ class Sender:
         with anyio.move_on_after(ATTEMPT_S):
             await routes.find_leader(self.group, queue.topic)
         free = self._generation < 0 or all(request.certain for request in self.accumulator.unsettled)
-        if free and routes.owner(queue) != self.group:
-            self._go_to(routes.owner(queue), -1)
+        owner, route = routes.owner(queue), routes.known(queue.topic)
+        if route is not None and not route.owners:  # recreated with plain queues: any of its groups refuses this one
+            owner = self.group if route.group(self.group) else route.groups[0].name
+        if free and owner != self.group:
+            self._go_to(owner, -1)
 
     def _go_to(self, group: str, generation: int) -> None:
         self._generation = generation
