@@ -10,7 +10,9 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
 
 __all__ = ["RELEASED", "Lease", "OrderedBatch", "PopQueue"]
 
@@ -21,8 +23,8 @@ _SHIFT: Final = 6
 _LOW: Final = (1 << _SHIFT) - 1
 
 
-class Lease(NamedTuple):
-    """Messages of one block that were popped together."""
+class Lease(Struct, frozen=True, gc=False):
+    """Messages of one block that were popped together. Untracked, since there may be a million."""
 
     pop_ms: int
     """With the offset, this is each message's receipt handle."""
@@ -68,7 +70,7 @@ class PopQueue:
             offset
             for block in range(first >> _SHIFT, (last >> _SHIFT) + 1)
             if (leases := self._blocks.get(block))
-            for offset in _offsets(block, _union(each for each in leases if each[:2] == (pop_ms, until_ms)))
+            for offset in _offsets(block, _union(it for it in leases if (it.pop_ms, it.until_ms) == (pop_ms, until_ms)))
             if first <= offset <= last
         ]
 
@@ -81,8 +83,9 @@ class PopQueue:
         """(pop_ms, until_ms, offsets) of each lease, in an order that depends only on the content."""
         for block in sorted(self._blocks):
             merged: dict[tuple[int, int], int] = {}
-            for pop_ms, until_ms, bits in self._blocks[block]:
-                merged[pop_ms, until_ms] = merged.get((pop_ms, until_ms), 0) | bits
+            for lease in self._blocks[block]:
+                times = lease.pop_ms, lease.until_ms
+                merged[times] = merged.get(times, 0) | lease.bits
             for (pop_ms, until_ms), bits in sorted(merged.items()):
                 yield pop_ms, until_ms, list(_offsets(block, bits))
 

@@ -33,10 +33,12 @@ class OffsetsView(Protocol):
 class Offsets:
     """The applied offsets: consumer group id → queue key → next offset to consume."""
 
-    __slots__ = ("_fences", "_groups")
+    __slots__ = ("_fences", "_groups", "_shared")
 
     def __init__(self) -> None:
         self._groups: dict[int, dict[int, int]] = {}
+        self._shared: set[int] = set()
+        """Groups whose dict a snapshot may be reading: it is copied before the next change."""
         self._fences: dict[tuple[int, int], tuple[int, int]] = {}
 
     def get(self, gid: int, key: int) -> int | None:
@@ -44,15 +46,23 @@ class Offsets:
         return None if queues is None else queues.get(key)
 
     def of_group(self, gid: int) -> Mapping[int, int]:
-        """All offsets of a consumer group by queue key. Do not change it."""
+        """All offsets of a consumer group by queue key, now. Do not change it."""
         return self._groups.get(gid, {})
 
     def put(self, gid: int, key: int, offset: int) -> None:
         queues = self._groups.get(gid)
         if queues is None:
             self._groups[gid] = {key: offset}
+        elif gid in self._shared:
+            self._writable(gid)[key] = offset
         else:
             queues[key] = offset
+
+    def _writable(self, gid: int) -> dict[int, int]:
+        if gid in self._shared:
+            self._shared.remove(gid)
+            self._groups[gid] = self._groups[gid].copy()
+        return self._groups[gid]
 
     def reset(self, gid: int, key: int, offset: int, log_time: int) -> None:
         """Set an offset and remember when (log time), so that late commits of the old place can be told."""
@@ -74,13 +84,13 @@ class Offsets:
 
     def drop_topic(self, tid: int) -> None:
         low, high = key_of(tid, 0), key_of(tid + 1, 0)
-        for queues in self._groups.values():
+        for gid, queues in self._groups.items():
             keys = [key for key in queues if low <= key < high]
             if len(keys) == len(queues):
-                queues.clear()
+                self._groups[gid] = {}
             else:
                 for key in keys:
-                    del queues[key]
+                    del self._writable(gid)[key]
         for fence in [each for each in self._fences if tid_of(each[1]) == tid]:
             del self._fences[fence]
 
@@ -90,7 +100,8 @@ class Offsets:
             del self._fences[fence]
 
     def flat(self) -> dict[str, Any]:
-        return {"groups": {gid: queues.copy() for gid, queues in self._groups.items()}, "fences": dict(self._fences)}
+        self._shared = set(self._groups)
+        return {"groups": dict(self._groups), "fences": dict(self._fences)}
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from broker.metadata.in_flight import RELEASED, OrderedBatch, PopQueue
 from broker.metadata.offsets import OffsetsView
 from broker.metadata.ops import OrderTake, PopDone, PopHide, PopOp, PopTake, RequestMode
 from broker.metadata.overlay import Stamp
+from broker.metadata.snapshot_encoding import Rows
 
 __all__ = ["PopOverlay", "PopTable", "PopView"]
 
@@ -214,7 +215,7 @@ class PopTable(_Applies):
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
         return {
-            "queues": [[*place, queue.next, list(map(list, queue.rows()))] for place, queue in flat["queues"].items()],
+            "queues": [[*place, queue.next, Rows(queue.rows())] for place, queue in flat["queues"].items()],
             "batches": [
                 [
                     *place,

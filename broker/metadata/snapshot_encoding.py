@@ -7,33 +7,31 @@ none, and neither does the garbage collection or the release of a million rows.
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Iterable
 from itertools import islice
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 import cbor2
 
 __all__ = ["Rows", "encode_snapshot"]
 
-T = TypeVar("T")
-
 _ARRAY: Final = 4
 """CBOR's major type."""
-_CHUNK: Final = 256
+_CHUNK: Final = 255
+"""The longest array whose head has two bytes."""
 
 
-class Rows(Generic[T]):
-    """An array whose elements are made from `items` while it is written. They must not contain `Rows` themselves."""
+class Rows:
+    """An array that is encoded in chunks as its elements are made, so that they never all exist at once."""
 
-    def __init__(self, items: Collection[T], row: Callable[[T], object]) -> None:
-        self._items = items
-        self._row = row
-
-    def __len__(self) -> int:
-        return len(self._items)
-
-    def __iter__(self) -> Iterator[Any]:  # Any: plain data
-        return map(self._row, self._items)
+    def __init__(self, rows: Iterable[object]) -> None:
+        self.count = 0
+        self.chunks: list[bytes] = []
+        remaining = iter(rows)
+        while chunk := list(islice(remaining, _CHUNK)):
+            head = 1 if len(chunk) < 24 else 2
+            self.chunks.append(cbor2.dumps(chunk, canonical=True)[head:])
+            self.count += len(chunk)
 
 
 class _Output(io.BytesIO):
@@ -45,11 +43,9 @@ class _Output(io.BytesIO):
 def _encode_rows(encoder: cbor2.CBOREncoder, rows: object) -> None:
     if not isinstance(rows, Rows):
         raise cbor2.CBOREncodeError(f"a snapshot cannot hold {type(rows).__name__}")
-    encoder.encode_length(_ARRAY, len(rows))
-    remaining = iter(rows)
-    while chunk := list(islice(remaining, _CHUNK)):
-        head = 1 if len(chunk) < 24 else 2 if len(chunk) < 256 else 3
-        encoder.write(cbor2.dumps(chunk, canonical=True)[head:])
+    encoder.encode_length(_ARRAY, rows.count)
+    for chunk in rows.chunks:
+        encoder.write(chunk)
 
 
 def encode_snapshot(data: object) -> bytes:

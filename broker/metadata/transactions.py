@@ -141,7 +141,7 @@ class Transactions:
 
     @staticmethod
     def encode(flat: Mapping[str, Any]) -> dict[str, Any]:
-        return {name: Rows(flat[name].items(), lambda item: (item[0], *astuple(item[1]))) for name in ("open", "ended")}
+        return {name: Rows((offset, *astuple(row)) for offset, row in flat[name].items()) for name in ("open", "ended")}
 
     def restore(self, data: Mapping[str, Any]) -> None:
         self.open.clear()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import tracemalloc
 
+import cbor2
 import pytest
 
 from broker.metadata.in_flight import RELEASED, PopQueue
@@ -12,6 +13,7 @@ from broker.metadata.offsets import Offsets
 from broker.metadata.ops import OrderTake, PopDone, PopHide, PopTake, key_of
 from broker.metadata.overlay import Stamp
 from broker.metadata.pop import PopOverlay, PopTable
+from broker.metadata.snapshot_encoding import encode_snapshot
 
 
 @pytest.mark.parametrize("seed", range(10))
@@ -30,7 +32,8 @@ def test_leases_behave_like_one_entry_per_message(seed):
             queue.take(chosen, *times)
             model |= dict.fromkeys(chosen, times)
         assert (len(queue), queue.floor) == (len(model), min(model, default=queue.next))
-        assert all((queue.lease(offset) or (None,))[:2] == model.get(offset, (None,)) for offset in chosen)
+        leases = [queue.lease(offset) for offset in chosen]
+        assert [each and (each.pop_ms, each.until_ms) for each in leases] == [model.get(offset) for offset in chosen]
     assert list(queue.offsets()) == sorted(model)
     assert PopQueue.of(queue.next, queue.rows()) == queue
     for times in set(model.values()):
@@ -67,7 +70,7 @@ def test_a_release_in_an_ordered_batch_survives_a_snapshot():
     table, restored, offsets = PopTable(), PopTable(), Offsets()
     for op in (OrderTake(1, 7, 0, 3, 5, 65, "", [0, 1, 2]), PopHide(1, 7, 0, 0, RELEASED, 6)):
         table.apply(op, offsets)
-    restored.restore(PopTable.encode(table.flat()))
+    restored.restore(cbor2.loads(encode_snapshot(PopTable.encode(table.flat()))))
     assert restored.batch(1, key_of(7, 0)).counted([0, 1, 2], "") == {0: 0, 1: 0, 2: 0}
     restored.apply(PopDone([(1, 7, 0, [0])]), offsets)
     assert restored.batch(1, key_of(7, 0)).counted([1, 2], "") == {1: 1, 2: 0}

@@ -22,6 +22,7 @@ from broker.metadata.ops import (
 )
 from broker.metadata.overlay import Stamp
 from broker.metadata.pop import PopOverlay, PopTable
+from broker.metadata.snapshot_encoding import encode_snapshot
 from broker.metadata.tables import Applied, Overlaid
 
 GID, TID = 1, 7
@@ -110,7 +111,7 @@ def test_the_view_says_now_what_the_applied_table_says_later(seed: int) -> None:
         view.forget(index)
     assert seen(applied.pop) == seen(view.pop) == seen(reference.pop)
     restored = PopTable()
-    restored.restore(cbor2.loads(cbor2.dumps(PopTable.encode(applied.pop.flat()), canonical=True)))
+    restored.restore(cbor2.loads(encode_snapshot(PopTable.encode(applied.pop.flat()))))
     assert seen(restored) == seen(applied.pop)
 
 
@@ -135,7 +136,7 @@ def test_what_is_dropped_is_gone_in_both() -> None:
     base.apply(PopTake(GID, 8, 0, 2, 1, 61, [0, 1]), offsets)
     for by_topic in (True, False):
         table, view = PopTable(), PopOverlay(base, stamp)
-        table.restore(PopTable.encode(base.flat()))
+        table.restore(cbor2.loads(encode_snapshot(PopTable.encode(base.flat()))))
         for each in (table, view):
             if by_topic:
                 each.drop_topic(TID)

@@ -7,6 +7,7 @@ import gc
 import cbor2
 import pytest
 
+from broker.metadata.ops import key_of
 from broker.metadata.snapshot_encoding import Rows, _Output, encode_snapshot
 from broker.metadata.state import GroupState
 from broker.metadata.transactions import Half
@@ -15,7 +16,7 @@ from broker.metadata.transactions import Half
 @pytest.mark.parametrize("count", [0, 23, 24, 255, 256, 257, 600])
 def test_rows_are_encoded_like_a_list(count: int) -> None:
     rows = [[n, {"b": 1, "a": n}] for n in range(count)]
-    lazy = Rows(range(count), rows.__getitem__)
+    lazy = Rows(iter(rows))
     assert encode_snapshot({"rows": lazy, "a": 1}) == cbor2.dumps({"rows": rows, "a": 1}, canonical=True)
 
 
@@ -36,3 +37,16 @@ def test_the_encoder_returns_to_the_interpreter_often(monkeypatch: pytest.Monkey
     restored.restore(state.snapshot()())
     assert restored.transactions.open == state.transactions.open
     assert max(sizes) < 16_384 < sum(sizes)
+
+
+def test_offsets_are_copied_when_they_change_and_not_for_the_snapshot() -> None:
+    state = GroupState()
+    for gid in (1, 2, 3):
+        for tid in (1, 2):
+            state.offsets.put(gid, key_of(tid, 0), 5)
+    assert state.offsets.flat()["groups"][1] is state.offsets.of_group(1)
+    before, encode = state.snapshot()(), state.snapshot()
+    state.offsets.put(1, key_of(2, 0), 6)
+    state.offsets.drop_topic(1)
+    assert encode() == before
+    assert [state.offsets.of_group(gid) for gid in (1, 2)] == [{key_of(2, 0): 6}, {key_of(2, 0): 5}]
