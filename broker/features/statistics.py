@@ -85,8 +85,10 @@ class Statistics(Component):
         self._queues = queues
         self._counters = counters
         self._items: dict[tuple[str, str], _Item] = {}
-        self._sized: dict[tuple[int, int], int] = {}
-        """(reader, queue) → the offset up to which bytes were added up."""
+        self._sized: dict[int, dict[int, int]] = {}
+        """Reader → queue → the offset up to which bytes were added up."""
+        self._totals: dict[int, dict[int, int]] = {}
+        """Consumer group → topic → the sum of its offsets at the last sample."""
         self._sent_back: Counter[str] = Counter()
         self._scanned = 0
         self._last: tuple[float, int] | None = None
@@ -120,7 +122,7 @@ class Statistics(Component):
     async def _sample(self, now: float) -> None:
         self._put("BROKER_PUT_NUMS", self._cluster, now, self._counters.put_messages)
         self._put("BROKER_GET_NUMS", self._cluster, now, self._counters.get_messages)
-        sized: dict[tuple[int, int], int] = {}
+        sized: dict[int, dict[int, int]] = {}
         then, highest = self._last or (now, self._state.topics.highest)
         self._last = now, self._state.topics.highest
         for info in list(self._state.topics.all()):
@@ -131,16 +133,25 @@ class Statistics(Component):
                 self._begin(TOPIC_PUT, info.name, then, TOPIC, ends)
             self._put(TOPIC_PUT, info.name, now, sum(ends.values()))
             self._grow("TOPIC_PUT_SIZE", info.name, now, await self._bytes(TOPIC, ends, sized))
+        totals: dict[int, dict[int, int]] = {}
         for group in list(self._state.groups.all()):
+            await self._turn()
+            if self._is_idle(group.gid):
+                sized[group.gid], totals[group.gid] = self._sized[group.gid], self._totals[group.gid]
+                for tid, total in totals[group.gid].items():
+                    if (read := self._state.topics.by_id.get(tid)) is not None:
+                        self._put_group(f"{read.name}@{group.name}", now, total, 0)
+                        await self._turn()
+                continue
+            sums = totals[group.gid] = {}
             for tid, offsets in self._by_topic(group.gid).items():
-                await self._turn()
+                await self._turn(len(offsets))
                 if (read := self._state.topics.by_id.get(tid)) is not None:
-                    key = f"{read.name}@{group.name}"
+                    key, sums[tid] = f"{read.name}@{group.name}", sum(offsets.values())
                     if tid > highest:
                         self._begin(GROUP_GET, key, then, group.gid, offsets)
-                    self._put(GROUP_GET, key, now, sum(offsets.values()))
-                    self._grow("GROUP_GET_SIZE", key, now, await self._bytes(group.gid, offsets, sized))
-        self._sized = sized
+                    self._put_group(key, now, sums[tid], await self._bytes(group.gid, offsets, sized))
+        self._sized, self._totals = sized, totals
         for key, total in list(self._sent_back.items()):
             if self._state.groups.get(key.rpartition("@")[2]) is None:
                 del self._sent_back[key]
@@ -149,16 +160,28 @@ class Statistics(Component):
         for gone in [key for key, item in self._items.items() if item.minute[-1][0] != now]:
             del self._items[gone]
 
+    def _is_idle(self, gid: int) -> bool:
+        """Whether a group's offsets are those of the last sample, so that they need not be walked."""
+        topics = self._state.topics.by_id
+        if gid not in self._totals or self._sized.get(gid) != self._state.offsets.of_group(gid):
+            return False
+        return not any(tid in topics and topics[tid].renumbers for tid in self._totals[gid])
+
+    def _put_group(self, key: str, now: float, total: int, grown: int) -> None:
+        self._put(GROUP_GET, key, now, total)
+        self._grow("GROUP_GET_SIZE", key, now, grown)
+
     def _begin(self, name: str, key: str, then: float, reader: int, queues: Mapping[int, int]) -> None:
         """A topic that is younger than the last sample had nothing then: its first messages count, too."""
         for each in (name, name.replace("_NUMS", "_SIZE")):
             self._items.pop((each, key), None)  # of a deleted topic with the same name
             self._put(each, key, then, 0)
-        self._sized.update({(reader, queue): 0 for queue in queues})
+        self._sized.setdefault(reader, {}).update(dict.fromkeys(queues, 0))
 
-    async def _turn(self) -> None:
-        self._scanned += 1
-        if self._scanned % SLICE == 0:
+    async def _turn(self, queues: int = 0) -> None:
+        self._scanned += 1 + queues // 8
+        if self._scanned >= SLICE:
+            self._scanned = 0
             await trio.lowlevel.checkpoint()
 
     def _by_topic(self, gid: int) -> dict[int, dict[int, int]]:
@@ -171,14 +194,13 @@ class Statistics(Component):
                 found[tid] = topic.stored_offsets(offsets, self._queues.next_offset)
         return found
 
-    async def _bytes(self, reader: int, ends: Mapping[int, int], sized: dict[tuple[int, int], int]) -> int:
+    async def _bytes(self, reader: int, ends: Mapping[int, int], sized: dict[int, dict[int, int]]) -> int:
         """The bytes of the messages by which a reader has come further since the last sample; notes `sized`."""
-        grown = 0
+        grown, earlier, noted = 0, self._sized.get(reader, {}), sized.setdefault(reader, {})
         for key, end in ends.items():
-            before = self._sized.get((reader, key), end)
-            sized[reader, key] = max(before, end)
-            start = max(before, self._queues.first_offset(key))
-            if start >= end:
+            before = earlier.get(key, end)
+            noted[key] = max(before, end)
+            if before >= end or (start := max(before, self._queues.first_offset(key))) >= end:
                 continue
             try:
                 words = await self._queues.units(key, max(start, end - SIZED_MAX), min(end - start, SIZED_MAX))

@@ -21,9 +21,10 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import NamedTuple
 
 import trio
+from msgspec import Struct
+from msgspec.structs import replace
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.quarantine import Copier, PendingCopy
@@ -57,13 +58,18 @@ AGAIN_S = 1.0
 """After a read or a write that failed."""
 STALE_MAX = 65_536
 """Timers pushed since the heap was built; beyond this, and beyond its size then, it is rebuilt."""
+SLICE = 512
+STALE_SLICE = 65_536
+"""Timers that are started or handled, and timers that are freed, before other tasks get their turn."""
 ORDERED = -1
 """In place of a pop time: the timer of an ordered batch."""
 _NEVER_MS = 1 << 63
 _FIRST_POP_TIME = FIRST_POP_TIME.encode()
 
 
-class _LeaseTimer(NamedTuple):
+class _LeaseTimer(Struct, frozen=True, order=True, gc=False):
+    """Untracked, so that a million of them do not lengthen a garbage collection."""
+
     due_s: float
     gid: int
     key: int
@@ -145,13 +151,23 @@ class PopRevive(Feature):
             self._wake.set()
 
     def _postpone(self, timer: _LeaseTimer) -> None:
-        self._push(timer._replace(due_s=trio.current_time() + AGAIN_S))
+        self._push(replace(timer, due_s=trio.current_time() + AGAIN_S))
 
-    def _rebuild(self) -> None:
-        pop = self._admission.view.tables.pop
-        self._heap.clear()
-        for place in sorted({*pop.places(), *pop.batches()}):
-            self.schedule(*place)
+    async def _rebuild(self) -> None:
+        """Replace the timers by those of what is in flight. What is popped meanwhile may get two, which is harmless."""
+        stale, self._heap = self._heap, []
+        while len(stale) > STALE_SLICE:
+            del stale[-STALE_SLICE:]
+            await trio.lowlevel.checkpoint()
+        pop, steps = self._admission.view.tables.pop, 0
+        for gid, key in sorted({*pop.places(), *pop.batches()}):
+            queue = pop.queue(gid, key)
+            for pop_ms, until_ms, offsets in queue.copy().rows() if queue is not None else ():
+                self.took(until_ms, gid, key, pop_ms, offsets)
+                if not (steps := steps + 1) % SLICE:
+                    await trio.lowlevel.checkpoint()
+            if pop.batch(gid, key) is not None:
+                self.batch_changed(gid, key)
         self._pushed, self._built_from = 0, len(self._heap)
 
     # --- for pops and acknowledgements
@@ -205,10 +221,10 @@ class PopRevive(Feature):
 
     async def _work(self) -> None:
         self._forget(self._admission.log_time())
-        self._rebuild()
+        await self._rebuild()
         while True:
             if self._pushed > max(STALE_MAX, self._built_from):
-                self._rebuild()
+                await self._rebuild()
             now_s = trio.current_time()
             if self._heap and self._heap[0].due_s <= now_s:
                 await self._replicator.capacity()
@@ -222,7 +238,9 @@ class PopRevive(Feature):
     async def _revive(self, now_s: float) -> None:
         """Handle as many due timers as one entry holds."""
         expired = _Expired()
-        while self._heap and self._heap[0].due_s <= now_s and not self._is_full(expired):
+        for _ in range(SLICE):
+            if not self._heap or self._heap[0].due_s > now_s or self._is_full(expired):
+                break
             timer = heapq.heappop(self._heap)
             try:
                 await (self._expire_ordered(timer) if timer.pop_ms == ORDERED else self._collect(expired, timer))
@@ -261,7 +279,7 @@ class PopRevive(Feature):
         records, end = await self._read(timer, offsets[0], count)
         for offset in offsets:
             if offset >= end:
-                self._push(timer._replace(first=offset))
+                self._push(replace(timer, first=offset))
                 return
             expired.messages[timer.gid, timer.key, offset] = timer, records.get(offset)
             expired.size += records[offset].size if offset in records else 0
@@ -286,7 +304,7 @@ class PopRevive(Feature):
         except (Overloaded, Refused) as error:
             log.info("popped messages wait a moment longer", extra={"error": str(error)})
             for (_, _, offset), (timer, _) in expired.messages.items():
-                self._postpone(timer._replace(first=offset, last=offset))
+                self._postpone(replace(timer, first=offset, last=offset))
             return
         if len(self._came_back) > STALE_MAX:
             self._forget(self._admission.log_time())

@@ -1,0 +1,53 @@
+"""Background tasks neither walk what has not changed nor hold up the event loop."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from broker.features.pop import revive
+from broker.features.statistics import SAMPLE_S, Statistics
+from broker.metadata.in_flight import PopQueue
+from tests.broker.support import START_MS, open_local
+from trimq.wire.body.stats import BrokerStatsData
+from trimq.wire.codes import RequestCode
+
+pytestmark = pytest.mark.trio
+
+
+async def test_statistics_skip_idle_offsets(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_local() as (_, user, _world):
+
+        async def consume(offset: int) -> None:
+            await user.send("T", b"x")
+            ext = {"consumerGroup": "g", "topic": "T", "queueId": "0", "commitOffset": str(offset)}
+            assert (await user.request(RequestCode.UPDATE_CONSUMER_OFFSET, ext)).code == 0
+            await trio.sleep(SAMPLE_S + 1)
+
+        await consume(1)
+        by_topic, walked = Statistics._by_topic, list[int]()
+        monkeypatch.setattr(Statistics, "_by_topic", lambda self, gid: walked.append(gid) or by_topic(self, gid))
+        await trio.sleep(2 * SAMPLE_S)
+        assert not walked
+        await consume(2)
+        ext = {"statsName": "GROUP_GET_NUMS", "statsKey": "T@g"}
+        response = await user.request(RequestCode.VIEW_BROKER_STATS_DATA, ext)
+        assert BrokerStatsData.from_json(response.body).statsMinute.sum == 2
+
+
+async def test_lease_timers_are_rebuilt_in_slices(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    count, services, init = 3 * 512, list[revive.PopRevive](), revive.PopRevive.__init__
+    monkeypatch.setattr(
+        revive.PopRevive, "__init__", lambda self, context: services.append(self) or init(self, context)
+    )
+    async with open_local() as (replica, _user, _world):
+        leases = [(START_MS + n, START_MS + 10**6, [n]) for n in range(count)]
+        replica.state.pop._keep(1, 1 << 16, PopQueue.of(count, leases))
+        (service,), sizes = services, set[int]()
+        service._pushed = revive.STALE_MAX + 1
+        service._wake.set()
+        for _ in range(10):
+            await trio.lowlevel.checkpoint()
+            sizes.add(len(service._heap))
+        assert {0, count} < sizes | {0}, "another task saw a partial heap"
