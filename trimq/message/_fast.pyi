@@ -1,7 +1,7 @@
 """The compiled loops, where there are any (`_fast.pyx`)."""
 
 from array import array
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from trimq.message.record import Buffer
@@ -20,6 +20,9 @@ def get_property(raw: bytes, name: bytes) -> bytes | None:
 
 def without_properties(raw: bytes, *names: bytes) -> bytes:
     """See `trimq.message.properties.without_plainly`."""
+
+def updated_properties(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
+    """See `trimq.message.properties.updated_plainly`."""
 
 def parse_properties(raw: str | bytes | memoryview) -> dict[str, str]:
     """See `trimq.message.properties.parse_plainly`."""

@@ -3,8 +3,8 @@
 
 `walk` is what dispatch takes out of an entry (`broker.store.dispatch`), `IdTable` holds the id window
 (`broker.metadata.id_window`), `sorted_hashes` and `sorted_entries` order the key index (`broker.store.key_index`).
-`split_frames` runs ahead of `trimq.wire.frame`; `get_property`, `without_properties` and `parse_properties` stand in for
-the functions of `trimq.message.properties`. Every length is checked before it is followed.
+`split_frames` runs ahead of `trimq.wire.frame`; the functions for properties stand in for those of
+`trimq.message.properties`. Every length is checked before it is followed.
 """
 
 from cpython cimport array
@@ -159,6 +159,21 @@ cdef bint _is_any(const uint8_t* at, const uint8_t* stop, tuple names) except -1
 
 def without_properties(raw, *names):
     """The string without these properties; everything else stays as it is."""
+    return _without(raw, names)
+
+
+def updated_properties(raw, values):
+    """The string with these properties set; all others keep their bytes."""
+    cdef bytes kept = _as_bytes(_without(raw, tuple(values)))
+    cdef list parts = [kept]
+    if values and kept and not kept.endswith(b"\x02"):
+        parts.append(b"\x02")
+    for name, value in values.items():
+        parts += (name, b"\x01", value, b"\x02")
+    return b"".join(parts)
+
+
+cdef object _without(raw, tuple names):
     cdef bytes data = _as_bytes(raw), kept
     cdef const uint8_t* begin = <const uint8_t*>PyBytes_AS_STRING(data)
     cdef const uint8_t* end = begin + len(data)

@@ -211,7 +211,7 @@ def append(raw: bytes, name: bytes, value: bytes) -> bytes:
     return b"".join((raw, name, b"\x01", value, b"\x02"))
 
 
-def updated(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
+def updated_plainly(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
     """The string with these properties set; all others keep their bytes. The result may exceed `MAX_BYTES`."""
     raw = without(raw, *values)
     for name, value in values.items():
@@ -221,6 +221,8 @@ def updated(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
 
 def annotated(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
     """Like `updated`, for optional properties: one that would exceed `MAX_BYTES` is left out. Earlier ones go first."""
+    if len(whole := updated(raw, values)) <= MAX_BYTES:
+        return whole
     raw = without(raw, *values)
     for name, value in values.items():
         longer = append(raw, name, value)
@@ -264,6 +266,7 @@ def priority_of(found: Mapping[str, str]) -> int | None:
 try:
     from trimq.message._fast import get_property as get
     from trimq.message._fast import parse_properties as parse
+    from trimq.message._fast import updated_properties as updated
     from trimq.message._fast import without_properties as without
 except ImportError:  # installed without a compiler
-    get, parse, without = get_plainly, parse_plainly, without_plainly
+    get, parse, updated, without = get_plainly, parse_plainly, updated_plainly, without_plainly
