@@ -32,7 +32,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from itertools import islice, takewhile
+from functools import partial
+from itertools import groupby, islice, takewhile
 
 import trio
 
@@ -94,6 +95,9 @@ SLICE = 4096
 """Half messages looked at before others get their turn."""
 BATCH = 256
 """Half messages asked about, or given up, in one entry."""
+COMMITS_MAX = 32
+COMMIT_BYTES_MAX = 128 << 10
+"""Commits that are stored together, and the largest half message among them: all must fit one entry."""
 RETRIED_MAX = 32
 """Producer groups without a member here that one pass tries again."""
 LISTED_MAX = 100
@@ -422,6 +426,8 @@ class TransactionProcessor(Feature):
         super().__init__(replica)
         self._placing = placing
         self._checks = checks
+        self._commits: dict[int, tuple[PutMessage, Request, str]] = {}
+        """Half offset → message, request and topic of an accepted commit. Empty at every `await`."""
 
     @route(RequestCode.END_TRANSACTION, pool="client", right=LOGIN)
     async def end(self, request: Request) -> bytes | None:
@@ -448,17 +454,39 @@ class TransactionProcessor(Feature):
                 ResponseCode.SYSTEM_ERROR, "this transaction ended long ago: look for its message in the real topic"
             )
         (self._rollback if end is End.ROLLBACK else self._commit)(half, request)
+        self._store_commits()
         return None
 
-    def end_at_once(self, request: Request) -> bool:
-        """`end` for an undecided transaction whose half message is in memory: the ends of one read share an entry."""
+    def end_at_once(self, requests: Sequence[Request]) -> list[Request]:
+        """`end` for the requests of one read: their commits are stored together.
+
+        Returns the requests that have to wait or fail. Nothing was done for them, and `end` finds the same error.
+        """
+        left: list[Request] = []
+        for at in range(0, len(requests), COMMITS_MAX):
+            for request in requests[at : at + COMMITS_MAX]:
+                try:
+                    if not self._end_cached(request):
+                        left.append(request)
+                except Exception:
+                    left.append(request)
+            waiting = [request for _, request, _ in self._commits.values()]
+            try:
+                self._store_commits()
+            except Exception:
+                left += waiting
+        return left
+
+    def _end_cached(self, request: Request) -> bool:
+        """End a transaction if it is undecided and its half message is in memory."""
         header = EndTransactionHeader.from_ext(request.ext)
         offset, position, end = header.tran_state_table_offset, header.commit_log_offset, header.commit_or_rollback
         undecided = self._state.transactions.open.get(offset)
         if undecided is None or undecided.position != position or end not in (End.COMMIT, End.ROLLBACK):
             return False
-        raw = self._store.log.cached_record(position)
-        if raw is None or offset not in self._admission.view.tables.transactions.open:
+        if offset in self._commits or offset not in self._admission.view.tables.transactions.open:
+            return False
+        if (raw := self._store.log.cached_record(position)) is None or len(raw) > COMMIT_BYTES_MAX:
             return False
         half = unpack_record(raw)
         self._accept(half, header, request)
@@ -545,19 +573,25 @@ class TransactionProcessor(Feature):
         message, view = committed(half), self._admission.view
         if message is None or view.topic(message.topic) is None or view.tables.topics.is_orphan(half):
             raise _topic_deleted(half)
+        topic = message.topic.decode()
         self._placing.place(message, properties.parse(message.properties))
         if not addressed(message, view.topic):
             raise _topic_deleted(half)
         offset = half.queue_offset
         if message.topic == TRANSIT_TOPIC.encode():  # the response names no place: another replica group assigns it
             self._admission.put_batch([message], request.later(request.success()), ops=[HalfEnd(offset, End.COMMIT)])
+            self._counters.add("transactions_committed", 1, topic)
         else:
-            self._admission.put_batch(
-                [message],
-                request.later(),
-                mark=lambda queue, queue_offset, position: HalfEnd(offset, End.COMMIT, queue, queue_offset, position),
-            )
-        self._counters.add("transactions_committed", 1, _real_topic(half))
+            message.mark = partial(HalfEnd, offset, End.COMMIT)
+            self._commits[offset] = message, request, topic
+
+    def _store_commits(self) -> None:
+        """Store the accepted commits in one entry, or none of them. Raises as `Sends.put_each` does."""
+        commits, self._commits = self._commits.values(), {}
+        if commits:
+            self._admission.sends.put_each([(message, request.later()) for message, request, _ in commits])
+            for topic, same in groupby(topic for _, _, topic in commits):
+                self._counters.add("transactions_committed", len(list(same)), topic)
 
     @route(RequestCode.LIST_TRANSACTIONS, pool="query", right=INSPECT)
     async def undecided(self, request: Request) -> bytes:

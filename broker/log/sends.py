@@ -16,6 +16,7 @@ Runs come from:
 - `put_atomic`: a client's messages of several topics, all or none. The log of a replica group holds all its topics; a
   broker with a log for each topic needs a transaction coordinator for this.
 - `put_own`: the broker's own messages (delayed, retried, committed), with the ops that belong to them.
+- `put_each`: the same for the commits of one read, which have a response each.
 - `place_run`: the plain sends of one read (`broker.log.plain_sends`).
 """
 
@@ -65,6 +66,7 @@ from trimq.errors import BadRequest
 from trimq.message.batch import BatchElement, RunHead, pack_run
 from trimq.message.properties import MAX_BYTES
 from trimq.message.properties import get as get_property
+from trimq.message.record import pack_record
 from trimq.message.sysflag import MULTI_TAGS
 from trimq.wire.codes import ResponseCode
 
@@ -242,6 +244,16 @@ class Sends:
         if response is not None and not response.oneway:
             batch.responses.append((response, self._responses.stored(response, stored)))
 
+    def put_each(self, sends: Sequence[tuple[PutMessage, Response]]) -> None:
+        """The broker's own messages in one entry, each with its `mark` and its own response. Raises as `put` does."""
+        term = self.leader_term.leading
+        parts = [(req, _alone(req)) for req, _ in sends]
+        batch, stored = self._store(term, parts, OWN_BYTES + MARK_BYTES * len(sends), creates=False)
+        self.add_marks(term, batch, [req for req, _ in sends], stored)
+        for (_, response), place in zip(sends, stored, strict=True):
+            if not response.oneway:
+                batch.responses.append((response, self._responses.stored(response, (place,))))
+
     # --- into the batch
 
     def _store(
@@ -345,6 +357,16 @@ class Sends:
                 self.ids.new_ids(elements.without_id), head.topic, queue_id, offset, position, sys_flag, head.born_ms,
                 head.born_host, store_ms, store_host, head.reconsume_times,
             )  # fmt: skip
+        elif len(elements) == 1:  # most messages that come here
+            (element,) = elements
+            record = pack_record(
+                topic=head.topic, queue_id=queue_id, queue_offset=offset, position=position, flag=element.flag,
+                sys_flag=sys_flag, born_ms=head.born_ms, born_host=head.born_host, store_ms=store_ms,
+                store_host=store_host, reconsume_times=head.reconsume_times, prepared_offset=head.prepared_offset,
+                body=element.body, properties=element.properties,
+            )  # fmt: skip
+            ends[key] = offset + 1
+            return [record], [(queue_id, offset, position)]
         else:
             run = RunHead(
                 topic=head.topic,
@@ -408,6 +430,12 @@ class Sends:
         if keys.count(None) < len(keys):
             view.add_ids({key: place[2] for key, place in zip(keys, places, strict=True) if key is not None})
         return places
+
+    def add_marks(self, term: Term, batch: OpenBatch, reqs: Sequence[PutMessage], places: Sequence[Placed]) -> None:
+        """Add the ops of messages that were just placed, with `MARK_BYTES` reserved for each."""
+        for req, place in zip(reqs, places, strict=True):
+            if req.mark is not None:
+                self._add_mark(term, batch, req.mark(*place))
 
     def _add_mark(self, term: Term, batch: OpenBatch, op: Op) -> None:
         encoded = encode_op(op)

@@ -83,6 +83,8 @@ class Tables:
     def apply(self, op: Op, log_time: int, position: int = 0) -> None:
         """Apply an op of the entry at `position`. Never refuses: whether it may be written was decided before."""
         match op:
+            case Half() | HalfEnd() | HalfChecked():  # first: there are two for every transaction
+                self.transactions.apply(op, log_time)
             case OffsetsPut(offsets=rows):
                 for gid, tid, queue, offset in rows:
                     self.offsets.put(gid, key_of(tid, queue), offset)
@@ -125,8 +127,6 @@ class Tables:
                 self.settings.put_in_sync(op)
             case FeatureLevel(level=level):
                 self.settings.raise_feature(level)
-            case Half() | HalfEnd() | HalfChecked():
-                self.transactions.apply(op, log_time)
             case TimerDone() | TimerCancel():
                 self.timers.apply(op)
             case PopTake() | PopDone() | PopHide() | OrderTake() | RequestMode():

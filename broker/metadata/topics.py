@@ -275,7 +275,7 @@ class Topics:
         if names.is_reserved(name.decode()):
             name = properties.get(record.properties, b"REAL_TOPIC") or name
         origin = properties.get(record.properties, b"RETRY_TOPIC") if name.startswith(_RETRY) else None
-        return any(self.deleted_after(each, record.position) for each in (name, origin) if each)
+        return self.deleted_after(name, record.position) or bool(origin and self.deleted_after(origin, record.position))
 
     def changed_since(self, changes: int) -> set[str] | None:
         """The topics that changed since `changes` had that value; None when that is not known (any more)."""

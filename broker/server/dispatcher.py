@@ -7,6 +7,7 @@ things happens:
 
 - a *hot* processor answers synchronously (or hands the request to the admission, which answers on commit);
 - a request only the leader may serve goes on to the leader as the raw frame;
+- the ends of transactions are served together, after the other requests of the read;
 - anything else enters its pool;
 - a request that may wait for other replica groups gets a task, as does one that is forwarded to its queue's owner;
 - an unknown code is answered REQUEST_CODE_NOT_SUPPORTED, a refusal with its own code and remark.
@@ -21,7 +22,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from types import MappingProxyType
 from typing import Protocol
@@ -237,9 +237,12 @@ class Dispatcher(Component):
         for number, frame in enumerate(frames):
             if number < served:
                 continue
-            route = routes.get(peek_code(frame))
+            route = routes.get(code := peek_code(frame))
             if route is None:
                 self._unknown(frame, reply)
+            elif route.at_once is not None and self._replicator.is_ready and self._may_serve(route):
+                self._serve_together(code, reply, frames[number:], forwarded=forwarded)
+                return
             elif route.needs is not Needs.NOTHING and not self._may_serve(route):
                 self._elsewhere(frame, reply, forwarded=forwarded)
             elif route.take is not None and (taken := route.take(reply, frames, number)):
@@ -248,6 +251,17 @@ class Dispatcher(Component):
                 self._serve_hot(route, frame, reply)
             else:
                 self._enqueue(route, frame, reply)
+
+    def _serve_together(self, code: int, reply: ReplyTo, frames: Sequence[bytes], *, forwarded: bool) -> None:
+        """Serve the other frames, which may now form longer runs, and then all with this code in one call."""
+        route, codes = self._routes[code], list(map(peek_code, frames))
+        assert route.at_once is not None
+        self._route(
+            reply, [frame for frame, each in zip(frames, codes, strict=True) if each != code], forwarded=forwarded
+        )
+        pooled = [self._pooled(route, frame, reply) for frame, each in zip(frames, codes, strict=True) if each == code]
+        for request in route.at_once([request for request in pooled if request is not None]):
+            self._offer(route, request)
 
     def _needed_login(self, frame: bytes) -> bool:
         """Whether an admitted frame had its signature checked: responses and open requests are admitted without."""
@@ -350,22 +364,28 @@ class Dispatcher(Component):
         self._send(Request(command, reply), response_to(command, ResponseCode.SYSTEM_ERROR, remark=str(error)))
 
     def _enqueue(self, route: RequestRoute, frame: bytes, reply: ReplyTo) -> None:
-        assert route.pool is not None
-        assert route.slow is not None
+        if (request := self._pooled(route, frame, reply)) is not None:
+            self._offer(route, request)
+
+    def _pooled(self, route: RequestRoute, frame: bytes, reply: ReplyTo) -> Request | None:
+        """The request for the route's pool; None if the frame is a response, or has got a task of its own."""
         command = decode(frame)
         if command.is_response:
             self._responded(reply, command)
-            return
+            return None
         request = Request(command, reply, len(frame))
-        handler = route.slow
-        ready = route.needs is Needs.READY or (route.needs is Needs.READY_OR_SLAVE and not self._leaderless.alone)
         if route.detach is not None and (detached := route.detach(request)) is not None:
-            self.start_task(request, partial(self._handle, detached, ready=ready))
-            return
-        if route.at_once is not None and (self._replicator.is_ready or not ready):
-            with suppress(Exception):  # the pool's handler meets the same error, and responds with it
-                if route.at_once(request):
-                    return
+            self.start_task(request, partial(self._handle, detached, ready=self._needs_ready(route)))
+            return None
+        return request
+
+    def _needs_ready(self, route: RequestRoute) -> bool:
+        return route.needs is Needs.READY or (route.needs is Needs.READY_OR_SLAVE and not self._leaderless.alone)
+
+    def _offer(self, route: RequestRoute, request: Request) -> None:
+        assert route.pool is not None
+        assert route.slow is not None
+        handler, ready = route.slow, self._needs_ready(route)
 
         async def work() -> None:
             handling = self._handle(handler, request, ready=ready)

@@ -62,8 +62,9 @@ class RequestRoute:
     pool: WorkerPool | None = None
     detach: Callable[[Any], Slow | None] | None = None  # Any: the request that the handler would get
     """Returns another handler for a request that may wait for other replica groups, to be run in a task of its own."""
-    at_once: Callable[[Request], bool] | None = None
-    """Serves a request of a pool without the pool, if it has nothing to wait for. False: nothing was done."""
+    at_once: Callable[[Sequence[Request]], Sequence[Request]] | None = None
+    """Gets this route's requests of one read together, after the others. Serves those that have nothing to wait for,
+    and returns the rest for the pool."""
 
 
 @dataclass(frozen=True)
