@@ -186,7 +186,13 @@ class Wiring:
             consuming.send_back,
             producing.transactions,
         )
-        plain = PlainSends(self.admission.sends, self.config, producing.pipeline.idle, replica.counters.took)
+        plain = PlainSends(
+            self.admission.sends,
+            self.config,
+            producing.pipeline.idle,
+            producing.pipeline.defer_all,
+            replica.counters.took,
+        )
         routes = accounts.audited(self._routes(replica, producing, plain))
         dispatcher = add(
             Dispatcher(

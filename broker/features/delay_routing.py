@@ -146,10 +146,10 @@ class DelayRouter(Feature):
 
     def place(self, message: PutMessage, found: Mapping[str, str]) -> None:
         """Turn `message`, whose properties are `found`, into one that waits, if they say so. Raises `Refused`."""
-        level = delay_level(found.get("DELAY", ""), self._levels)
+        level = delay_level(found["DELAY"], self._levels) if "DELAY" in found else 0
         if level > 0:
             delayed(message, level, self.queue_of(message))
-        elif any(key in found for key in properties.TIMER_KEYS):
+        elif not found.keys().isdisjoint(properties.TIMER_KEYS):
             self._time(message, found)
 
     def _time(self, message: PutMessage, found: Mapping[str, str]) -> None:

@@ -192,10 +192,10 @@ class Admission:
 
     def ensure_topic(self, name: bytes, *, default_topic: bytes = b"TBW102", default_queues: int = 4) -> Topic:
         """The topic, created by the rules of auto-creation when it is unknown. Raises `Refused` as a send would."""
-        tables = self.view.tables
         known = self.view.topic(name)
         if known is not None:
             return known
+        tables = self.view.tables
         op = create_topic(tables, self.leader_term.config.creation, name, default_topic, default_queues)
         self._put_ops([op])
         return tables.topics.by_id[op.tid]

@@ -6,6 +6,9 @@ for the properties, every field once and in its expected form, no property that 
 is left to the decoders, which give the same answer or say what is wrong: the run ends before it. `broker.log.sends`
 judges all of them; what it stores and answers for a send that comes by itself is what a run must equal.
 
+A run may instead consist of *special* sends: delayed, timed or half messages. The produce pipeline rewrites each of them
+(`SendRun.specials`, `SendRun.divert`), and they are packed and answered like plain ones.
+
 Every length is checked before it is followed.
 """
 
@@ -69,6 +72,8 @@ cdef struct Send:
     int32_t epoch
     int32_t topic
     int32_t queue_id
+    int32_t named_topic     # as the client sent them; the two above change when it is diverted
+    int32_t named_queue
     int32_t sys_flag
     int32_t reconsume_times
     int32_t opaque
@@ -193,7 +198,7 @@ cdef bint _special(const uint8_t* raw, Py_ssize_t size) noexcept nogil:
     for each in range(_specials_count):
         if memmem(raw, size, _specials[each].at, _specials[each].size) != NULL:
             return True
-    return _marked(raw, size)
+    return False
 
 
 # -- messages and their records ---------------------------------------------------------------------------------------
@@ -513,8 +518,8 @@ cdef object _key_of(const Text* text, bytes topic, int32_t reconsume_times, care
 # -- the run ----------------------------------------------------------------------------------------------------------
 
 cdef class SendRun:
-    """The plain sends at the beginning of a list of frames, all alike in three things: the form of their headers,
-    whether their producer numbers them, and whether it waits for answers."""
+    """The plain sends at the beginning of a list of frames, all alike in four things: the form of their headers,
+    whether their producer numbers them, whether it waits for answers, and whether they are special."""
 
     cdef list _frames
     cdef Send* _sends
@@ -523,6 +528,9 @@ cdef class SendRun:
     cdef readonly Py_ssize_t count
     cdef readonly bint numbered
     cdef readonly int serialize
+    cdef readonly bint special
+    cdef list _diverted     # new properties, which are pointed to
+    cdef list _fields       # further fields of each response
     cdef bint _oneway
     cdef bytes _stamp
 
@@ -568,7 +576,7 @@ cdef class SendRun:
         cdef Py_ssize_t size = PyBytes_GET_SIZE(frame), header = _header_size(frame)
         cdef Fields fields
         cdef Py_ssize_t taken
-        cdef bint plain
+        cdef bint plain, special
         if header <= 0:
             return NULL
         fields.properties.at, fields.properties.size, fields.properties.escaped = data, 0, False
@@ -585,14 +593,19 @@ cdef class SendRun:
         if send.text.body_size > body_max:
             return NULL
         taken = _unescaped(&fields.properties, text)
-        if not 0 <= taken <= PROPERTIES_MAX or _special(text, taken) or not _is_utf8(text, taken):
+        if not 0 <= taken <= PROPERTIES_MAX or _marked(text, taken) or not _is_utf8(text, taken):
+            return NULL
+        special = _special(text, taken)
+        if self.count and special != self.special:
             return NULL
         send.text.properties, send.text.properties_size = text, taken
         _find_unique(&send.text, send.numbered, PyBytes_GET_SIZE(self._stamp))
         if self.count and (send.numbered != self.numbered or send.oneway != self._oneway or data[0] != self.serialize):
             return NULL
         self.numbered, self._oneway, self.serialize = send.numbered, send.oneway, data[0]
-        send.topic = self._topic(&fields.topic)
+        self.special = special
+        send.topic = send.named_topic = self._topic(&fields.topic)
+        send.named_queue = send.queue_id
         send.record_size = LEAST + fields.topic.size + send.text.body_size + taken + send.text.added
         return text + taken
 
@@ -619,6 +632,44 @@ cdef class SendRun:
             if not 0 <= send.queue_id < <int64_t>write_queues[send.topic]:
                 self.count = number
                 return
+
+    def specials(self):
+        """Topic, queue id, properties, flags and reconsume times of each send."""
+        cdef Py_ssize_t number
+        cdef list found = []
+        cdef Send* send
+        for number in range(self.count):
+            send = &self._sends[number]
+            raw = PyBytes_FromStringAndSize(<const char*>send.text.properties, send.text.properties_size)
+            found.append((self.topics[send.topic], send.queue_id, raw, send.sys_flag, send.reconsume_times))
+        return found
+
+    def divert(self, list messages, list fields):
+        """Give the first sends the topic, queue id, properties and flags of these messages; the run ends after them.
+
+        `fields`: for each, what its response has beside the fields of a plain one, encoded. Call it once.
+        """
+        self._check(0, len(messages))
+        if self._diverted is not None or len(fields) != len(messages):
+            raise ValueError("a run is diverted once, with the fields of each response")
+        cdef Py_ssize_t number
+        cdef Send* send
+        cdef Slice name
+        cdef bytes topic, raw
+        self._diverted, self._fields, self.count = [], list(fields), 0
+        for number in range(len(messages)):
+            message, send = messages[number], &self._sends[number]
+            topic, raw = bytes(message.topic), bytes(message.properties)
+            if PyBytes_GET_SIZE(topic) > TOPIC_MAX or PyBytes_GET_SIZE(raw) > PROPERTIES_MAX:
+                return
+            self._diverted.append(raw)
+            send.text.properties = <const uint8_t*>PyBytes_AS_STRING(raw)
+            send.text.properties_size = PyBytes_GET_SIZE(raw)
+            _find_unique(&send.text, send.numbered, PyBytes_GET_SIZE(self._stamp))
+            name.at, name.size = <const uint8_t*>PyBytes_AS_STRING(topic), PyBytes_GET_SIZE(topic)
+            send.topic, send.queue_id, send.sys_flag = self._topic(&name), message.queue_id, message.sys_flag
+            send.record_size = LEAST + name.size + send.text.body_size + send.text.properties_size + send.text.added
+            self.count += 1
 
     def keys(self, careful_key):
         """The id key of each send; None for one without a unique id. `careful_key` makes those of long ids."""
@@ -726,7 +777,12 @@ cdef class SendRun:
             8 + PyBytes_GET_SIZE(before_id) + PyBytes_GET_SIZE(before_queue) + PyBytes_GET_SIZE(before_offset)
             + PyBytes_GET_SIZE(before_opaque) + PyBytes_GET_SIZE(after) + 64
         )
-        cdef uint8_t* frames = <uint8_t*>PyMem_Malloc(most * (end - first) + 1)
+        cdef bytes fields = b""
+        cdef Py_ssize_t room = most * (end - first) + 1
+        if self._fields is not None:
+            for fields in self._fields[first:end]:
+                room += len(fields)
+        cdef uint8_t* frames = <uint8_t*>PyMem_Malloc(room)
         if frames == NULL:
             raise MemoryError
         cdef uint8_t* to = frames
@@ -739,18 +795,21 @@ cdef class SendRun:
                 send = &self._sends[number]
                 if send.oneway:
                     continue
+                if self._fields is not None:
+                    fields = self._fields[number]
                 begin = to
                 to = _add_hex(_add(begin + 8, before_id), send.position)
                 if self.serialize == BINARY:
-                    to = _add_sized(_add(to, before_queue), send.queue_id)
+                    to = _add_sized(_add(to, before_queue), send.named_queue)
                     to = _add_sized(_add(to, before_offset), send.queue_offset)
-                    to = _add(to, after)
+                    to = _add(_add(to, fields), after)
                     _put4(begin + 8 + 5, <uint32_t>send.opaque)
                     _put4(begin + 8 + 17, <uint32_t>(to - begin - 8 - BINARY_FIXED))
                 else:
-                    to = _decimal(_add(to, before_queue), send.queue_id)
+                    to = _decimal(_add(to, before_queue), send.named_queue)
                     to = _decimal(_add(to, before_offset), send.queue_offset)
-                    to = _decimal(_add(to, before_opaque), send.opaque)
+                    to[0] = 34  # the closing quote
+                    to = _decimal(_add(_add(to + 1, fields), before_opaque), send.opaque)
                     to = _add(to, after)
                 _put4(begin, <uint32_t>(to - begin - 4))
                 _put4(begin + 4, <uint32_t>(self.serialize << 24 | (to - begin - 8)))
@@ -766,8 +825,8 @@ cdef class SendRun:
         cdef list found = []
         for number in range(end):
             size += self._sends[number].text.body_size
-            if number + 1 == end or self._sends[number + 1].topic != self._sends[number].topic:
-                found.append((self.topics[self._sends[number].topic], number + 1 - first, size))
+            if number + 1 == end or self._sends[number + 1].named_topic != self._sends[number].named_topic:
+                found.append((self.topics[self._sends[number].named_topic], number + 1 - first, size))
                 first, size = number + 1, 0
         return found
 
@@ -853,7 +912,7 @@ cdef class RecordBatch:
             text.flag = <int32_t>_u4(data + at + 12)
             text.body, text.body_size = data + at + ELEMENT_FIXED, <Py_ssize_t>body_size
             text.properties, text.properties_size = data + properties_at, properties_size
-            if _special(text.properties, properties_size):
+            if _special(text.properties, properties_size) or _marked(text.properties, properties_size):
                 return
             _find_unique(text, numbered, stamp_size)
             self.without_id += text.needs_id

@@ -1,20 +1,22 @@
 """The compiled path: admits the plain sends of one read, or of several connections, together.
 
-The compiled module (`fast_path.pyx`) parses and packs, and decides nothing. A send that may be a duplicate or needs a
-step of the produce pipeline ends the run and is served by itself. Either way the same bytes are stored and the same
-response is sent (tests/log/test_plain_runs.py).
+The compiled module (`fast_path.pyx`) parses and packs, and decides nothing. Of the produce pipeline only the deferral
+of delayed and half messages is run. A send that may be a duplicate or needs another step ends the run and is served by
+itself. Either way the same bytes are stored and the same response is sent (tests/log/test_plain_runs.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
 from broker.log.batch import CLOSE_RECORDS, RUN_BYTES, Term
 from broker.log.compiled import V4_BYTES, make_run
 from broker.log.requests import (
+    MARK_BYTES,
     RECORD_BYTES,
+    PutMessage,
     Refused,
     RunResponse,
     Sequenced,
@@ -30,6 +32,7 @@ from broker.metadata.producers import (
 from broker.metadata.topics import MULTI_TAG
 from broker.replication.base import NotLeading, Overloaded
 from trimq.remoting.server import ReplyTo
+from trimq.wire.responses import send_response_fields
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
@@ -38,6 +41,7 @@ if TYPE_CHECKING:
 __all__ = ["PlainSends"]
 
 Take = Callable[[ReplyTo, Sequence[bytes], int], int]
+DeferAll = Callable[[Iterable[tuple[bytes, int, bytes, int, int]]], list[PutMessage]]
 
 _MOST = 1_024
 """Sends looked at ahead. After one that was not plain only one, then more and more: often many in a row are not, such
@@ -48,13 +52,22 @@ class PlainSends:
     """Takes runs of sends of one replica. Register `take`, if there is one, for a leader that admits."""
 
     def __init__(
-        self, sends: Sends, config: BrokerConfig, idle: Callable[[], bool], took: Callable[[int, int, str], None]
+        self,
+        sends: Sends,
+        config: BrokerConfig,
+        idle: Callable[[], bool],
+        defer: DeferAll,
+        took: Callable[[int, int, str], None],
     ) -> None:
-        """`idle`: whether the produce pipeline has nothing to do for plain sends. `took` counts messages and bytes."""
+        """`idle`: whether the produce pipeline has nothing to do for plain sends. `defer`: `Pipeline.defer_all`.
+
+        `took` counts messages and bytes.
+        """
         self._sends = sends
         self._leader_term = sends.leader_term
         self._config = config
         self._idle = idle
+        self._defer = defer
         self._took = took
         self._most = _MOST
 
@@ -103,10 +116,12 @@ class PlainSends:
             term = self._leader_term.leading
         except NotLeading:
             return 0
+        diverted = self._divert(term, run) if run.special else []
+        marks = [0 if message.mark is None else MARK_BYTES for message in diverted] if diverted else ()
         queues, tids, multi_tags = [], [], []
         for name in run.topics:
             info = term.view.topic(name)
-            queues.append(info.write_queues if info is not None and info.plain_sends else 0)
+            queues.append(info.write_queues if info is not None and (info.plain_sends or diverted) else 0)
             tids.append(info.tid if info is not None else -1)
             multi_tags.append(info is not None and info.filter_type == MULTI_TAG)
         run.end_at_queues(queues)
@@ -119,15 +134,17 @@ class PlainSends:
         count, done = len(numbers) or len(keys), 0
         while done < count:
             try:
-                batch = term.reserve(run.bytes_wanted(done, RECORD_BYTES + RUN_BYTES), 1)
+                batch = term.reserve(run.bytes_wanted(done, RECORD_BYTES + RUN_BYTES) + sum(marks[done : done + 1]), 1)
             except (Refused, Overloaded):
                 break
             capacity = CLOSE_RECORDS - len(batch.records)
-            end = run.fitting(done, batch.cost, batch.limit, capacity, RECORD_BYTES, RUN_BYTES)
+            end = run.fitting(done, batch.cost + sum(marks[done:]), batch.limit, capacity, RECORD_BYTES, RUN_BYTES)
             end = min(count, max(end, done + 1))  # what is too large for company has a batch of its own
             ids = self._sends.ids.new_ids(missing) if (missing := run.without_id(done, end)) else []
             pack = partial(run.pack, done, end, tids, multi_tags, ids, born_hosts)
             places = self._sends.place_run(term, batch, pack, numbers[done:end], keys[done:end])
+            if any(marks):
+                self._sends.add_marks(term, batch, diverted[done:end], places)
             step = end - done if len(replies) == 1 else 1
             for first in range(done, end, step):
                 frames, opaques = run.responses(first, first + step, *parts)
@@ -143,6 +160,14 @@ class PlainSends:
         for topic, messages, size in run.by_topic(done):
             self._took(messages, size, topic.decode())
         return done
+
+    def _divert(self, term: Term, run: SendRun) -> list[PutMessage]:
+        """Let the pipeline turn special sends into delayed or half messages. The run ends where that fails."""
+        infos = map(term.view.topic, run.topics)
+        run.end_at_queues([info.write_queues if info is not None and info.plain_sends else 0 for info in infos])
+        messages, form = self._defer(run.specials()), run.serialize
+        run.divert(messages, [send_response_fields(form, each.transaction_id, each.recall_handle) for each in messages])
+        return messages
 
     def _next_numbers(self, term: Term, sequences: Sequence[Sequenced]) -> list[tuple[Sequenced, int]]:
         """The sends, of one message each, before the first that is not its producer's next."""

@@ -6,12 +6,13 @@ An entrance (send, batch, atomic send, reply, schedule; gRPC becomes a send) onl
 prepares any. The checks are in RocketMQ's order and use its response codes.
 
 The compiled path (`broker.log.plain_sends`) takes only sends for which every step is a no-op: it asks
-`Pipeline.idle` about the broker and `Topic.plain_sends` about the topic, and leaves special properties to this module.
+`Pipeline.idle` about the broker and `Topic.plain_sends` about the topic. The exception is the last step, which it
+has `Pipeline.defer_all` run for delayed and half messages.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -43,6 +44,7 @@ __all__ = [
 ]
 
 _EXPIRES: Final = properties.EXPIRES.encode()
+_CANCEL: Final = "TIMER_DEL_UNIQKEY"
 _WRITE: Final = 2
 
 
@@ -115,6 +117,25 @@ class Pipeline:
         """Whether the broker's state gives no step anything to do."""
         writable = self._config.permission & _WRITE and not self._store.closed_to_producers
         return bool(writable) and self._before_store is None
+
+    def defer_all(self, sends: Iterable[tuple[bytes, int, bytes, int, int]]) -> list[PutMessage]:
+        """Run the one step that has work to do for special sends of the compiled path; the results have no bodies.
+
+        `sends`: topic, queue id, properties, flags and reconsume times. Stops before the first that needs another step
+        or its producer group, or that is refused.
+        """
+        messages: list[PutMessage] = []
+        for topic, queue_id, raw, sys_flag, reconsume_times in sends:
+            found = properties.parse(raw)
+            if properties.EXPIRES in found or _CANCEL in found or ("TRAN_MSG" in found and "PGROUP" not in found):
+                break
+            message = PutMessage(topic, queue_id, b"", raw, 0, sys_flag, reconsume_times=reconsume_times)
+            try:
+                self._defer_message(message, found)
+            except Refused:
+                break
+            messages.append(message)
+        return messages
 
     def reads_elements(self, name: bytes) -> bool:
         """Whether a step needs the messages of a batch for this topic even if none has a special property."""

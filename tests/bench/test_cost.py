@@ -102,6 +102,20 @@ def test_a_send_of_a_run(ext: dict[str, str], bound: float) -> None:
     assert server.taken == COUNT
 
 
+@pytest.mark.parametrize(
+    ("special", "bound"),
+    [("TIMER_DELAY_SEC\x0160\x02", 57), ("TRAN_MSG\x01true\x02PGROUP\x01p\x02", 57)],
+    ids=["timer", "half"],
+)
+def test_a_deferred_send_of_a_run(special: str, bound: float) -> None:
+    pytest.importorskip("broker.log.fast_path", reason="no C compiler where trimq was installed")
+    server = Server(runs=True)
+    frames = [frame(i=f"UNIQ_KEY\x01{n:012}\x02{special}", body=bytes(100)) for n in range(COUNT)]
+    Server(runs=True).serve(frames)
+    assert calls(lambda: server.serve(frames)) / COUNT < bound
+    assert server.taken == COUNT
+
+
 def test_the_signature_of_a_send() -> None:
     """What an account costs, once a send like it was admitted."""
     pytest.importorskip("broker.auth.fast_login", reason="no C compiler where trimq was installed")

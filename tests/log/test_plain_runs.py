@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING
 import pytest
 
 from broker.features.compaction import Compaction
-from broker.features.delay_routing import DelayRouter, Wheel
+from broker.features.delay import DELAY_TOPIC
+from broker.features.delay_routing import TIMER_QUEUES, TIMER_TOPIC, DelayRouter, Wheel
 from broker.features.feature import ReplicaContext
 from broker.features.send import SendProcessor
-from broker.features.transactions import Deferral
+from broker.features.transactions import HALF_TOPIC, Deferral
 from broker.log import compiled
 from broker.log.dedup import stamps
 from broker.log.leader_term import AdmissionConfig
@@ -93,7 +94,7 @@ class Server:
             spend_credit=Compaction(served).spend,
         )
         self._single = SendProcessor(served, pipeline, lambda *_: None)
-        self.plain = PlainSends(admission.sends, self.config, pipeline.idle, self.counters.took)
+        self.plain = PlainSends(admission.sends, self.config, pipeline.idle, pipeline.defer_all, self.counters.took)
         self._take = self.plain.take if runs else None
         self.batches = 0
         plain_batch = admission.sends.plain_batch
@@ -151,6 +152,8 @@ def put_topics(replica: Replica) -> None:
     admission.put_ops([admission.topic_op("orders", read_queues=4, write_queues=4)])
     admission.put_ops([admission.topic_op("tags", read_queues=2, write_queues=2, filter_type=MULTI_TAG)])
     admission.put_ops([admission.topic_op("shrunk", read_queues=4, write_queues=1)])
+    for name, queues in (HALF_TOPIC, 1), (TIMER_TOPIC, TIMER_QUEUES), (DELAY_TOPIC, 3):
+        admission.put_ops([admission.topic_op(name, read_queues=queues, write_queues=queues)])
     replica.flush()
     assert isinstance(admission.topic_op("orders", read_queues=4, write_queues=4), TopicPut)
 
@@ -226,6 +229,14 @@ ODD: tuple[Callable[[random.Random], dict[str, object]], ...] = (
     lambda rng: {"pid": "abcd", "pe": rng.choice(["-1", "0", None]), "ps": "3", "pf": rng.choice(["4", "3", None])},
 )  # fmt: skip
 
+DEFERRED = (
+    *["TRAN_MSG\x01true\x02PGROUP\x01pay\x02", "TIMER_DELAY_SEC\x0160", "TIMER_DELAY_MS\x0199999999\x02"] * 8,
+    "TRAN_MSG\x01true\x02", "TRAN_MSG\x01false\x02PGROUP\x01p", "TRAN_MSG\x01true\x02PGROUP\x01p\x02DELAY\x012",
+    "TRAN_MSG\x01true\x02PGROUP\x01p\x02CHECK_IMMUNITY_TIME_IN_SECONDS\x01x", "DELAY\x012", "DELAY\x019", "DELAY\x010",
+    "TIMER_DELIVER_MS\x011", "TIMER_DELAY_MS\x01x", "TIMER_DEL_UNIQKEY\x01U", "TIMER_EXPIRE_MS\x01x",
+    "TIMER_DELAY_SEC\x019\x02TIMER_EXPIRE_MS\x019999999999999", "TIMER_DELAY_SEC\x019\x02p\x01" + "v" * 31_950,
+)  # fmt: skip
+
 ODD_TOP: tuple[Callable[[random.Random], dict[str, object]], ...] = (
     lambda rng: {"flag": rng.choice([2, 0, 1, 3, "0", None])},
     lambda rng: {"opaque": rng.choice([-1, 2**31 - 1, 2**31, "5", None])},
@@ -295,6 +306,8 @@ def frames(rng: random.Random, count: int) -> Iterator[bytes]:
                 top["code"] = 320
         if rng.random() < 0.1:
             top["flag"] = 2
+        if number // 50 % 2 and "m" not in ext:
+            ext |= {"i": f"{ext.get('i', '')}{rng.choice(DEFERRED)}", "f": rng.choice(["0", "4"])}
         if rng.random() < 0.08:
             ext |= rng.choice(ODD)(rng)
         if rng.random() < 0.03:

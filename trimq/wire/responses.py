@@ -13,6 +13,7 @@ from typing import Final
 
 from trimq.wire.codes import VERSION
 from trimq.wire.command import encode_response, encode_response_head
+from trimq.wire.header_binary import encode_pairs
 from trimq.wire.header_json import json_text
 from trimq.wire.headers.pull import PullResponse
 from trimq.wire.headers.send import SendResponse
@@ -23,6 +24,7 @@ __all__ = [
     "encode_pull_head",
     "encode_send_response",
     "joined_ids",
+    "send_response_fields",
     "send_response_parts",
 ]
 
@@ -81,15 +83,19 @@ def encode_send_response(
             trace_on=trace_on,
         ).to_ext()
         return encode_response(opaque, serialize, code, ext)
-    more = b""
-    if transaction_id:
-        more = b',"transactionId":' + json_text(transaction_id)
-    if recall_handle:
-        more += b',"recallHandle":' + json_text(recall_handle)
+    more = send_response_fields(0, transaction_id, recall_handle) if transaction_id or recall_handle else b""
     if dup:
         more += b',"dup":"1"'
     header = _SEND % (code, _region(region, trace_on), msg_id.encode(), queue_id, queue_offset, more, opaque)
     return _WORDS.pack(len(header) + 4, len(header)) + header
+
+
+def send_response_fields(serialize: int, transaction_id: str, recall_handle: str) -> bytes:
+    """The fields that follow the queue offset in the JSON or binary response to a half or timed message."""
+    if serialize != 0:
+        return encode_pairs({"transactionId": transaction_id, "recallHandle": recall_handle})
+    fields = b',"transactionId":' + json_text(transaction_id) if transaction_id else b""
+    return fields + b',"recallHandle":' + json_text(recall_handle) if recall_handle else fields
 
 
 def send_response_parts(
@@ -99,7 +105,7 @@ def send_response_parts(
     last 16 digits of the id (which begins with `id_prefix`), queue id, queue offset, opaque.
 
     In a binary header the two numbers also need their lengths, and the first part has room for the opaque and for the
-    length of all pairs.
+    length of all pairs. In a JSON header the quote after the queue offset is left out, since more may follow it.
     """
     if serialize != 0:
         msg_id = id_prefix + "0" * 16
@@ -107,9 +113,9 @@ def send_response_parts(
         before_id, _, rest = header.partition(msg_id.encode())
         to_queue, to_offset, end = rest.split(b"\0\0\0\x010", 2)
         return before_id + id_prefix.encode(), to_queue, to_offset, b"", end
-    begin, to_region, to_id, to_queue, to_offset, to_more, to_opaque, end = _BETWEEN.split(_SEND)
+    begin, to_region, to_id, to_queue, to_offset, _quote, to_opaque, end = _BETWEEN.split(_SEND)
     before_id = b"".join((begin, b"0", to_region, _region(region, trace_on), to_id, id_prefix.encode()))
-    return before_id, to_queue, to_offset, to_more + to_opaque, end
+    return before_id, to_queue, to_offset, to_opaque, end
 
 
 def encode_pull_head(
