@@ -114,7 +114,15 @@ class KeyRouter:
     def needs_route(self, name: str, now: float) -> bool:
         """Whether `learn` has to be called before `choose`."""
         placement = self._placements.get(name)
-        return self._uses_route(name) and (placement is None or now - placement.learned >= EXPIRED_S)
+        outdated = placement is None or now - placement.learned >= EXPIRED_S or self._was_deleted(name, placement)
+        return outdated and self._uses_route(name)
+
+    def _was_deleted(self, name: str, placement: _Placement) -> bool:
+        return placement.tid not in (0, self._tid(name))
+
+    def _tid(self, name: str) -> int:
+        topic = self._tables.topics.get(name.encode())
+        return 0 if topic is None else topic.tid
 
     def claim_refresh(self, name: str, now: float) -> bool:
         """Whether the caller should fetch the route in the background; true for one caller per `REFRESH_S`."""
@@ -130,10 +138,9 @@ class KeyRouter:
     def learn(self, name: str, route: TopicRouteData, now: float) -> None:
         """A replica group that has vanished keeps its keys for a while, as with trimq's producers."""
         placement = self._placement(name, now)
-        topic = self._tables.topics.get(name.encode())
-        if placement.tid not in (0, tid := 0 if topic is None else topic.tid):
-            placement.groups = {}  # it was deleted
-        placement.tid = tid
+        if self._was_deleted(name, placement):
+            placement.groups = {}
+        placement.tid = self._tid(name)
         there = {each.brokerName: each.writeQueueNums if each.perm & _WRITE else 0 for each in route.queueDatas}
         missing = {group: (count, min(since, now)) for group, (count, since) in placement.groups.items()}
         placement.groups = {group: row for group, row in missing.items() if now - row[1] < KEYED_S}

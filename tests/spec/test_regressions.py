@@ -12,6 +12,7 @@ from tests.spec.steps import (
     Restart,
     Send,
     SendBatch,
+    SendByGrpc,
     SendDelayed,
     SendInTransaction,
     ToggleRight,
@@ -63,3 +64,8 @@ def test_a_new_leader_does_not_repeat_a_reset_that_the_group_has_followed() -> N
 
 def test_a_disconnected_producer_follows_a_logical_topic_that_is_recreated_as_a_plain_one() -> None:
     check(CreateTopic(kind="logical"), Send(), Restart(), SendDelayed(key="k1"), RecreateTopic(), Send())
+
+
+def test_a_message_group_follows_a_topic_that_is_recreated_in_fewer_replica_groups() -> None:
+    keys = SendByGrpc(key="k1", entry=1), SendByGrpc(key="k2", entry=1)
+    check(CreateTopic(), *keys, SendDelayed(), RecreateTopic(only_on="broker-b"), *keys)
