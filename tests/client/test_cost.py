@@ -5,6 +5,7 @@ As `tests/bench/test_cost.py`: seconds differ on a shared machine, counts do not
 
 from __future__ import annotations
 
+import asyncio  # noqa: TID251
 import gc
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import anyio
 import pytest
 
 from tests.client.scripted import Cluster, client_of, placed, reply, run
+from tests.support.calls import counted_calls
 from trimq.client.model import Message
 from trimq.client.producer import Producer
 
@@ -43,6 +45,45 @@ def quick_cluster() -> Cluster:
 def test_a_message_that_was_sent_leaves_nothing_to_collect(backend: str) -> None:
     """In a process of its own: the collector also counts what brokers in threads of other tests leave."""
     subprocess.run([sys.executable, "-m", "tests.client.test_cost", backend], check=True, cwd=Path(__file__).parents[2])
+
+
+def test_a_send_under_asyncio(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The event loop and the scripted broker are counted, too."""
+    monkeypatch.delitem(sys.modules, "opentelemetry.trace", raising=False)
+
+    async def body() -> None:
+        async with client_of(quick_cluster()) as mq, mq.producer() as producer:
+            await send_all(producer)
+            with counted_calls() as found:
+                await send_all(producer)
+            assert found["calls"] / (TASKS * EACH) < 185
+
+    run("asyncio", body)
+
+
+def test_a_send_that_is_cancelled_as_its_response_arrives_leaves_the_producer_working() -> None:
+    """asyncio cancels a task's future at once, and runs the task a pass later."""
+
+    async def body() -> None:
+        cluster = quick_cluster()
+        respond = cluster.validate
+        async with client_of(cluster) as mq, mq.producer() as producer:
+            await send_all(producer)
+            for passes in range(8):
+                tasks = [asyncio.create_task(producer.send(Message(topic="t", body=b"x"))) for _ in range(3)]
+
+                def cancel_after(left: int, task: asyncio.Task[object] = tasks[0]) -> None:
+                    if left:
+                        task.get_loop().call_soon(cancel_after, left - 1)
+                    else:
+                        task.cancel()
+
+                cluster.validate = lambda *given, passes=passes: (cancel_after(passes), respond(*given))[1]
+                assert len(await asyncio.gather(*tasks[1:])) == 2
+                await asyncio.wait(tasks)
+            assert producer.statistics().in_flight == 0
+
+    run("asyncio", body)
 
 
 def count_garbage(backend: str) -> None:

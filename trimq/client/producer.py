@@ -29,6 +29,7 @@ from functools import partial
 
 import anyio
 import anyio.abc
+import sniffio
 
 from trimq.client.atomic import place_atomic, refresh_routes
 from trimq.client.batcher import GivenUp, Slot, StoredBatch
@@ -483,6 +484,14 @@ BYTES_MAX = 64 * 1024 * 1024
 """Bodies of unsettled messages; above it `send` waits, whatever their number."""
 
 
+def _event_loop() -> EventLoop:
+    if sniffio.current_async_library() != "asyncio":
+        return EventLoop()
+    from trimq.client.asyncio_loop import AsyncioLoop  # programs under Trio need not import asyncio
+
+    return AsyncioLoop()
+
+
 class InFlight:
     """See the module docstring. `run` is its task."""
 
@@ -513,7 +522,7 @@ class InFlight:
             put=self._put,
         )
         self._numbered = 0
-        self.loop = EventLoop()
+        self.loop = _event_loop()
         self._closed = False
         self.stored = self.duplicates = self.not_stored = self.unknown = 0
 

@@ -156,6 +156,8 @@ class Sender:
         self.transmitted = 0
         """Requests sent, repetitions included."""
         self._wake = self._loop.event()
+        self._poked = False
+        """`poke` has set this `_wake` already."""
         self._link: Link | None = None
         self._one_by_one = True
         """Ready: what was transmitted last was a single message."""
@@ -205,7 +207,8 @@ class Sender:
         """
         if self._one_by_one and self._link is not None and not self.accumulator.busy and not self._pause_until:
             self._transmit()
-        else:
+        elif not self._poked:
+            self._poked = True
             self._wake.set()
 
     def wake(self) -> None:
@@ -262,7 +265,7 @@ class Sender:
         else:
             with anyio.move_on_after(seconds):
                 await self._wake.wait()
-        self._wake = self._loop.event()
+        self._wake, self._poked = self._loop.event(), False
 
     async def _find_leader(self) -> None:
         """The link is silent: leave it when it has been for too long, or when somebody else leads by now."""
