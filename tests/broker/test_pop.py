@@ -336,6 +336,8 @@ async def test_notification_and_peek(autojump_clock: MockClock) -> None:
         ({"queue_id": -2}, 29),
         ({"max_msg_nums": 33}, 29),
         ({"max_msg_nums": 0}, 29),
+        ({"count_max": 0}, 29),
+        ({"count_max": 1025}, 29),
         ({"consumer_group": "not a name"}, 29),
         ({"attempt_id": "x" * 200}, 29),
         ({"invisible_time": 0}, 29),
@@ -411,3 +413,12 @@ async def test_who_has_too_many_out_is_told_and_goes_on_with_the_next_acknowledg
 async def _acknowledge_later(consumer: PopUser, popped: Popped) -> None:
     await trio.sleep(1)
     assert await consumer.ack(popped) == 0
+
+
+async def test_a_large_pop_stops_at_the_limit_of_messages_in_flight(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("broker.features.pop.choosing.OUT_MAX", 80)
+    async with popping(queues=1) as (_, consumer):
+        await send(consumer, 90, queues=1)
+        assert [len(await consumer.pop(count_max=count)) for count in (40, 1024, 1024)] == [40, 40, 0]

@@ -1,20 +1,25 @@
 """Batches the acknowledgements of a pop consumer.
 
-Acknowledgements that are due at the same time travel in one request, and each caller still waits until its own is
-committed. There is no task here: the first caller of a batch sends it. A caller whose acknowledgement the response does
-not confirm sends it again by itself, which gives the exact result or error. That also covers a sender that is
-cancelled, and brokers whose response says nothing about single messages.
+`AckBatcher`: acknowledgements that are due at the same time travel in one request, and each caller still waits until
+its own is committed. The first caller of a batch sends it. A caller whose acknowledgement the response does not confirm
+sends it again by itself, which gives the exact result or error. That also covers a sender that is cancelled, and
+brokers whose response says nothing about single messages.
+
+`AckPipeline`: the same for callers that do not need the result. A task sends the batches, and the callers go on.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Protocol
 
 import anyio
+import anyio.abc
 
 from trimq.client.connection import Instance
+from trimq.client.timing import EventLoop, side_by_side
 from trimq.errors import TrimqError
 from trimq.message.pop import Handle
 from trimq.wire.body.pop import BITS_MAX, BatchAck, BatchAckRequest
@@ -22,8 +27,12 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.pop import REJECTED_MAX, BatchAckResponse
 
-__all__ = ["AckBatcher"]
+__all__ = ["ACK_GRACE_S", "AckBatcher", "AckPipeline"]
 
+ACK_GRACE_S: Final = 3.0
+"""The longest that an acknowledgement delays its caller's cancellation."""
+LINGER_S: Final = 0.005
+"""The pause of a busy pipeline between two batches. A batch costs the brokers the same whatever its size."""
 PIPELINED: Final = 2
 """Requests in flight. Acknowledgements that arrive meanwhile form the next batch."""
 PROBE_S: Final = 60.0
@@ -48,10 +57,11 @@ class AckBatcher:
         self._open: _PendingAcks | None = None
         self._slots = anyio.Semaphore(PIPELINED)
         self._disabled_until = float("-inf")
+        self._now = EventLoop().now
 
     async def confirm(self, topic: str, handle: Handle, deadline: float) -> bool:
         """Acknowledge a message of the subscribed `topic` in a batch. False: send a single acknowledgement."""
-        if anyio.current_time() < self._disabled_until or not 0 <= handle.offset - handle.start < BITS_MAX:
+        if self._now() < self._disabled_until:
             return False
         batch = self._open
         if batch is None or len(batch.messages) >= REJECTED_MAX:
@@ -64,8 +74,7 @@ class AckBatcher:
         try:
             async with self._slots:  # a checkpoint, at which other handlers join the batch
                 self._close(batch)
-                if len(batch.messages) > 1:
-                    batch.confirmed = await self._send(batch.messages, deadline)
+                batch.confirmed = await self.send(batch.messages, deadline)
         finally:
             self._close(batch)
             batch.done.set()
@@ -75,10 +84,16 @@ class AckBatcher:
         if self._open is batch:
             self._open = None
 
-    async def _send(self, messages: Sequence[tuple[str, Handle]], deadline: float) -> set[int]:
+    async def send(self, messages: Sequence[tuple[str, Handle]], deadline: float) -> set[int]:
+        """Acknowledge up to `REJECTED_MAX` messages in one request. Returns the indexes of those that are confirmed."""
+        if len(messages) < 2 or self._now() < self._disabled_until:
+            return set()
         by_pop: dict[tuple[str, int, int, int, int], list[int]] = {}
         for index, (topic, handle) in enumerate(messages):
-            by_pop.setdefault((topic, handle.retry, handle.queue, handle.pop_ms, handle.start), []).append(index)
+            if 0 <= handle.offset - handle.start < BITS_MAX:
+                by_pop.setdefault((topic, handle.retry, handle.queue, handle.pop_ms, handle.start), []).append(index)
+        if not by_pop:
+            return set()
         acks = [self._entry([messages[index] for index in indexes]) for indexes in by_pop.values()]
         body = BatchAckRequest(brokerName=self._replica_group, acks=acks).to_json()
         try:
@@ -95,7 +110,7 @@ class AckBatcher:
             index
             for entry, indexes in enumerate(by_pop.values())
             for index in indexes
-            if (entry, messages[index][1].offset) not in rejected
+            if not rejected or (entry, messages[index][1].offset) not in rejected
         }
 
     def _entry(self, messages: Sequence[tuple[str, Handle]]) -> BatchAck:
@@ -111,3 +126,72 @@ class AckBatcher:
             invisible_ms=first.invisible_ms,
             bits=BatchAck.pack(first.start, [handle.offset for _, handle in messages]),
         )
+
+
+class Lease(Protocol):
+    """A popped message, as `AckPipeline` sees it."""
+
+    topic: str
+    """The subscribed topic."""
+    handle: Handle
+    done: bool
+
+    async def ack_alone(self, deadline: float) -> None:
+        """Acknowledge it in a request of its own, and set `done` if that counts. Raises `TrimqError`."""
+
+    def dequeued(self) -> None:
+        """The pipeline is finished with it, whatever the outcome."""
+
+
+class AckPipeline:
+    """Sends acknowledgements to one replica group in the background. An error is raised in the task group."""
+
+    def __init__(self, batcher: AckBatcher, tasks: anyio.abc.TaskGroup, timeout_s: float) -> None:
+        self._batcher = batcher
+        self._tasks = tasks
+        self._timeout_s = timeout_s
+        self._queue: list[Lease] = []
+        """Not confirmed yet. Its head is the batch in flight."""
+        self._progress: anyio.Event | None = None
+        """Set after each batch. None while no task is sending."""
+
+    async def add(self, lease: Lease) -> None:
+        """Queue an acknowledgement, even if cancelled. Blocks while a full batch is unconfirmed."""
+        self._queue.append(lease)
+        if self._progress is None:
+            self._progress = anyio.Event()
+            self._tasks.start_soon(self._run)
+        while len(self._queue) >= REJECTED_MAX:
+            await self._progress.wait()
+
+    async def _run(self) -> None:
+        try:
+            while self._queue:
+                await self._send_batch()
+                if 0 < len(self._queue) < REJECTED_MAX // 2:
+                    await anyio.sleep(LINGER_S)
+        finally:
+            try:
+                with anyio.move_on_after(ACK_GRACE_S, shield=True), suppress(TrimqError):
+                    while self._queue:
+                        await self._send_batch()
+            finally:
+                self._dequeue(len(self._queue))
+                self._progress = None
+
+    async def _send_batch(self) -> None:
+        batch, deadline = self._queue[:REJECTED_MAX], anyio.current_time() + self._timeout_s
+        confirmed = await self._batcher.send([(each.topic, each.handle) for each in batch], deadline)
+        for index in confirmed:
+            batch[index].done = True
+        if rest := [each for each in batch if not each.done]:
+            await side_by_side(lambda each: each.ack_alone(deadline), rest, most=REJECTED_MAX)
+        self._dequeue(len(batch))
+
+    def _dequeue(self, count: int) -> None:
+        for each in self._queue[:count]:
+            each.dequeued()
+        del self._queue[:count]
+        if self._progress is not None:
+            self._progress.set()
+            self._progress = anyio.Event()

@@ -102,6 +102,7 @@ class Offered:
         """In the order in which they are handed out."""
         self.demand = anyio.Event()
         """Set while somebody waits, for those who fetch messages only then. Replaced when nobody waits any more."""
+        self._low_water = 0
         self.closed = False
         self._waiters: deque[anyio.Event] = deque()
 
@@ -116,7 +117,14 @@ class Offered:
             if self.closed:
                 raise StopAsyncIteration
             await self._wait()
+        if len(self.ready) <= self._low_water:
+            self.demand.set()
         return self.ready.popleft()
+
+    def set_low_water(self, count: int) -> None:
+        """From now on, taking a message also sets `demand` if fewer than `count` are left."""
+        self._low_water = count
+        self._note_rest()
 
     def offer(self, messages: Sequence[Received]) -> None:
         """Hand out these behind all others."""

@@ -33,6 +33,7 @@ __all__ = [
     "DELAY_LEVELS_S",
     "Outgoing",
     "batch_body",
+    "decode_record",
     "decode_records",
     "delay_level",
     "expiry",
@@ -40,6 +41,7 @@ __all__ = [
     "is_timed",
     "prepare",
     "send_fields",
+    "tags_of",
 ]
 
 log = library_log(__name__)
@@ -305,40 +307,46 @@ def atomic_fields(group: str, producer_group: str, born_ms: int) -> dict[str, st
 
 def decode_records(body: bytes, queue: Queue, wanted: Filter, owner: MessageOwner) -> list[Received]:
     """The messages in a pull answer that the filter wants, in order. Raises `RecordError` when it is damaged."""
-    tags = wanted.names if isinstance(wanted, Tag) else frozenset()
-    return list(_matching(unpack_records(body), queue, tags, owner))
+    tags = tags_of(wanted)
+    found = [decode_record(record, queue, tags, owner) for record in unpack_records(body)]
+    return [message for message in found if message is not None]
 
 
-def _matching(records: Iterable[Record], queue: Queue, tags: frozenset[str], owner: MessageOwner) -> Iterable[Received]:
-    for record in records:
-        properties = parse(record.properties)
-        tag = properties.get("TAGS")
-        if tags and tag not in tags:
-            continue
-        position = record.position
-        keys = properties.get("KEYS")
-        offset_id = offset_message_id(record.store_host, position)
-        yield Received(
-            topic=_topic(record, queue, properties),
-            body=_body(record, queue),
-            tag=tag,
-            keys=tuple(keys.split(" ")) if keys else (),
-            order_key=properties.get("__SHARDINGKEY"),
-            priority=priority_of(properties) if PRIORITY in properties else None,
-            properties=_own(properties),
-            id=properties.get("UNIQ_KEY") or offset_id,
-            flag=record.flag,
-            queue=queue,
-            offset=record.queue_offset,
-            attempt=record.reconsume_times + 1,
-            position=position,
-            born_ms=record.born_ms,
-            stored_ms=record.store_ms,
-            born_host_bytes=record.born_host,
-            offset_id=offset_id,
-            all_properties=properties,
-            _home=owner,
-        )
+def tags_of(wanted: Filter) -> frozenset[str]:
+    """The tags that the client has to compare; empty for all messages."""
+    return wanted.names if isinstance(wanted, Tag) else frozenset()
+
+
+def decode_record(record: Record, queue: Queue, tags: frozenset[str], owner: MessageOwner) -> Received | None:
+    """None if the message has none of the `tags`."""
+    properties = parse(record.properties)
+    tag = properties.get("TAGS")
+    if tags and tag not in tags:
+        return None
+    position = record.position
+    keys = properties.get("KEYS")
+    offset_id = offset_message_id(record.store_host, position)
+    return Received(
+        topic=_topic(record, queue, properties),
+        body=_body(record, queue),
+        tag=tag,
+        keys=tuple(keys.split(" ")) if keys else (),
+        order_key=properties.get("__SHARDINGKEY"),
+        priority=priority_of(properties) if PRIORITY in properties else None,
+        properties={} if _NOT_OWN.issuperset(properties) else _own(properties),
+        id=properties.get("UNIQ_KEY") or offset_id,
+        flag=record.flag,
+        queue=queue,
+        offset=record.queue_offset,
+        attempt=record.reconsume_times + 1,
+        position=position,
+        born_ms=record.born_ms,
+        stored_ms=record.store_ms,
+        born_host_bytes=record.born_host,
+        offset_id=offset_id,
+        all_properties=properties,
+        _home=owner,
+    )
 
 
 def _topic(record: Record, queue: Queue, properties: Mapping[str, str]) -> str:

@@ -20,14 +20,14 @@ at the end, or when it has waited here for half of its invisible time.
 A consumer group may have 10,000 messages of one queue out. Whoever takes more without acknowledging any gets nothing
 further of that queue, and a warning in the log.
 
-Tasks: one per replica group and topic, which asks for messages only while somebody waits for one; one that releases,
-and one that extends.
+Tasks: one per replica group and topic, which pops while somebody waits for a message, and ahead of that while there is
+a backlog and handlers are fast (`prefetch.py`); one that releases, and one that extends.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -37,20 +37,22 @@ from math import inf
 import anyio
 import anyio.abc
 
-from trimq.client.acks import AckBatcher
+from trimq.client.acks import ACK_GRACE_S, AckBatcher, AckPipeline
+from trimq.client.callbacks import as_async
 from trimq.client.connection import Instance
 from trimq.client.delivery import InProcess, Offered, check_concurrency, run_handlers
-from trimq.client.encoding import decode_records
+from trimq.client.encoding import decode_record, tags_of
 from trimq.client.filter_conflicts import require_no_conflict
 from trimq.client.model import Filter, Queue, Received, Start
 from trimq.client.options import INVISIBLE_MAX_S, PopOptions
+from trimq.client.prefetch import Prefetch
 from trimq.client.push_consumer import describe
 from trimq.client.refusals import Refusals
 from trimq.client.request_reply import send_reply
 from trimq.client.requests import BrokerApi, PopApi
 from trimq.client.retries import Retries, after_last_attempt
 from trimq.client.routes import PERM_READ
-from trimq.client.timing import Backoff, deadline_for, open_background
+from trimq.client.timing import Backoff, EventLoop, open_background
 from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import BadRequest, Disconnected, TrimqError
 from trimq.logs import library_log
@@ -58,6 +60,7 @@ from trimq.message.names import LOGICAL_GROUP
 from trimq.message.pop import NORMAL, Handle
 from trimq.message.retry import Failure
 from trimq.wire.body.heartbeat import ConsumerData
+from trimq.wire.headers.pop import COUNT_MAX
 from trimq.wire.pop import Popped
 
 __all__ = ["Out", "Outstanding", "PopConsumer", "open_pop_consumer", "owner_of"]
@@ -65,8 +68,6 @@ __all__ = ["Out", "Outstanding", "PopConsumer", "open_pop_consumer", "owner_of"]
 
 log = library_log(__name__)
 
-ACK_GRACE_S = 3.0
-"""The longest that an acknowledgement delays its caller's cancellation."""
 EARLY = 0.95
 """Of the invisible time: the broker begins to count before its answer arrives here."""
 
@@ -85,6 +86,10 @@ class Outstanding:
         self.in_process: InProcess[Out, None] = InProcess()
         self.passed_over: set[tuple[str, str]] = set()  # membership only
         """(Topic, replica group) whose last message found no free handler."""
+        self.loop = EventLoop()
+        self.prefetch = Prefetch(options.invisible)
+        self._withdrawn: list[Received] = []
+        """Never handed out, because the consumer has stopped."""
         self._batchers: dict[str, AckBatcher] = {}
 
     def acks(self, group: str) -> AckBatcher:
@@ -92,11 +97,6 @@ class Outstanding:
         if group not in self._batchers:
             self._batchers[group] = AckBatcher(self.instance, group, self.group)
         return self._batchers[group]
-
-    def popped(self, group: str, found: Iterable[Popped]) -> Iterable[tuple[Popped, Out]]:
-        """What a replica group has given us, each with its new home."""
-        expires = anyio.current_time() + self.invisible_s * EARLY
-        return [(each, Out(self, group, each, expires)) for each in found]
 
     async def keep_invisible(self) -> None:
         """Extend what is in process and soon visible again, until cancelled."""
@@ -116,75 +116,122 @@ class Outstanding:
         """
         while True:
             await anyio.sleep(self.invisible_s / 6)
-            await self._release(anyio.current_time() + self.invisible_s / 2)
+            await self.release_unseen(anyio.current_time())
+
+    def withdraw(self) -> None:
+        """Hand out none of the waiting messages; they are released."""
+        self._withdrawn += self.offered.ready
+        self.offered.ready.clear()
 
     async def give_back(self) -> None:
         """Release all messages that no handler has seen."""
-        with anyio.move_on_after(1.0, shield=True):
-            await self._release(inf)
+        self.withdraw()
+        await self.release_unseen(anyio.current_time())
 
-    async def _release(self, expiring_before: float) -> None:
-        unseen = [message for message in self.offered.ready if owner_of(message).expires < expiring_before]
-        if unseen:
-            self.offered.keep(lambda message: owner_of(message).expires >= expiring_before)
-            async with anyio.create_task_group() as tasks:
-                for message in unseen:
-                    tasks.start_soon(owner_of(message).give_back, message)
+    async def release_unseen(self, now: float) -> None:
+        """Release the messages that are withdrawn, were prefetched in vain, or have used half of their lease."""
+
+        def is_fresh(message: Received) -> bool:
+            out = owner_of(message)
+            return out.stale_at > now and out.expires >= now + self.invisible_s / 2
+
+        self._withdrawn += [message for message in self.offered.ready if not is_fresh(message)]
+        if self._withdrawn:
+            unseen, self._withdrawn = self._withdrawn, []
+            self.offered.keep(is_fresh)
+            # Shielded: the consumer may close now, and nothing else would release these.
+            with anyio.move_on_after(ACK_GRACE_S, shield=True):
+                async with anyio.create_task_group() as tasks:
+                    for message in unseen:
+                        tasks.start_soon(owner_of(message).give_back, message)
 
 
 class Out:
     """One message that is out, at its consumer: the home of a `Received`."""
 
-    __slots__ = ("_all", "_group", "_handle", "_topic", "batch", "done", "expires")
+    __slots__ = (
+        "_all", "_arrived", "_attempt", "_id", "_queued", "_stored_in", "batch", "done", "expires", "group", "handle",
+        "pipeline", "stale_at", "topic",
+    )  # fmt: skip
 
-    def __init__(self, outstanding: Outstanding, group: str, popped: Popped, expires: float) -> None:
-        self.expires = expires
+    def __init__(
+        self, outstanding: Outstanding, group: str, topic: str, popped: Popped, now: float, stale_at: float
+    ) -> None:
+        self.group = group
+        """The replica group."""
+        self.topic = topic
+        self.handle = popped.handle
+        self.expires = now + outstanding.invisible_s * EARLY
         """On the loop's clock; a little early, since the broker began to count before the answer came."""
+        self.stale_at = stale_at
+        """When it is released unless a handler has taken it; infinite if it was not prefetched."""
         self.done = False
         self.batch: deque[Received] | None = None
         """Ordered: what waits behind this message in its queue."""
+        self.pipeline: AckPipeline | None = None
+        """Set between the return of a handler and the end of the message's block, whose result nobody reads."""
         self._all = outstanding
-        self._group = group
-        self._topic = popped.topic
-        self._handle = popped.handle
+        self._arrived = now
+        self._queued = False
+        self._stored_in = popped.topic
 
     def entered(self, message: Received) -> None:
         self._all.in_process.enter(self, None)
 
     def left(self, message: Received) -> None:
+        self.pipeline = None
+        if not self._queued:
+            self._all.in_process.leave(self)
+
+    def dequeued(self) -> None:
+        self._queued = False
         self._all.in_process.leave(self)
 
     async def acknowledge(self, message: Received) -> bool:
         if self.done:
             return True
-        if await self._ack(message.topic):
+        self._all.prefetch.finished(self._arrived, self._all.loop.now())
+        if (pipeline := self.pipeline) is not None:
+            self.pipeline, self._queued = None, True
+            self._id, self._attempt = message.id, message.attempt
+            await pipeline.add(self)
+            return self.done
+        if await self._ack():
             self.done = True
         else:
-            log.warning(
-                "message acknowledged too late, it comes again: raise invisible, or extend",
-                extra={"topic": message.topic, "id": message.id, "group": self._all.group, "attempt": message.attempt},
-            )
+            self._warn_late(message.id, message.attempt)
         if self.batch:
             self._all.offered.offer([self.batch.popleft()])
         return self.done
 
-    async def _ack(self, topic: str) -> bool:
+    async def ack_alone(self, deadline: float) -> None:
+        if await self._all.api.ack(self.group, self._stored_in, self.handle, deadline):
+            self.done = True
+        else:
+            self._warn_late(self._id, self._attempt)
+
+    def _warn_late(self, message_id: str, attempt: int) -> None:
+        log.warning(
+            "message acknowledged too late, it comes again: raise invisible, or extend",
+            extra={"topic": self.topic, "id": message_id, "group": self._all.group, "attempt": attempt},
+        )
+
+    async def _ack(self) -> bool:
         """The work is done, so the request gets `ACK_GRACE_S` even if the caller is cancelled or about to be."""
-        send = partial(self._all.api.ack, self._group, self._topic, self._handle)
-        grace_ends = anyio.current_time() + ACK_GRACE_S
-        if anyio.current_effective_deadline() < grace_ends:
+        send = partial(self._all.api.ack, self.group, self._stored_in, self.handle)
+        deadline, is_callers = self._all.loop.bounded_deadline(self._all.instance.default_timeout)
+        if is_callers and anyio.current_effective_deadline() < (grace_ends := anyio.current_time() + ACK_GRACE_S):
             try:
                 with anyio.CancelScope(deadline=grace_ends, shield=True):
                     return await send()
-                raise Disconnected(f"no response to an acknowledgement from {self._group}")
+                raise Disconnected(f"no response to an acknowledgement from {self.group}")
             except TrimqError:
                 await anyio.lowlevel.checkpoint_if_cancelled()
                 raise
-        deadline = deadline_for(self._all.instance.default_timeout)
         try:
-            if await self._all.acks(self._group).confirm(topic, self._handle, deadline):
+            if await self._all.acks(self.group).confirm(self.topic, self.handle, deadline):
                 return True
-            return await self._all.api.ack(self._group, self._topic, self._handle, deadline)
+            return await self._all.api.ack(self.group, self._stored_in, self.handle, deadline)
         except anyio.get_cancelled_exc_class():
             with anyio.move_on_after(ACK_GRACE_S, shield=True), suppress(TrimqError):
                 self.done = await send()
@@ -223,13 +270,13 @@ class Out:
     async def drop(self) -> None:
         """It is not one that was asked for."""
         try:
-            await self._all.api.ack(self._group, self._topic, self._handle)
+            await self._all.api.ack(self.group, self._stored_in, self.handle)
         except TrimqError as error:
             log.info("message that is not wanted not acknowledged", extra={"error": error})
 
     async def give_back(self, message: Received) -> None:
         """Release a message that no handler has seen."""
-        self._all.passed_over.add((message.topic, self._group))
+        self._all.passed_over.add((message.topic, self.group))
         try:
             await self._give_up(0, release=True)
         except TrimqError as error:
@@ -255,10 +302,10 @@ class Out:
 
     async def _hide(self, seconds: float, *, release: bool = False) -> Handle | None:
         handle = await self._all.api.hide(
-            self._group, self._topic, self._handle, round(seconds * 1000), release=release
+            self.group, self._stored_in, self.handle, round(seconds * 1000), release=release
         )
         if handle is not None:
-            self._handle = handle
+            self.handle = handle
         return handle
 
 
@@ -273,8 +320,6 @@ HOLD_S = 15.0
 """How long a broker may hold a pop while nothing is there; RocketMQ's clients ask for the same."""
 HEAD_START_S = 0.05
 """For topics whose last message had to be released: with slow handlers, the same topic must not always win."""
-COUNT_MAX = 32
-"""Messages of one pop: more is refused."""
 
 
 class PopConsumer:
@@ -295,6 +340,12 @@ class PopConsumer:
         """Those of them that match a pattern → since when the group has subscribed to it."""
         self._extra = 0
         """Messages that the waiting calls of `receive` take beyond their first."""
+        self._backlogs: set[tuple[str, str]] = set()  # membership only
+        """(Topic, replica group) whose last response left messages for a large pop."""
+        self._prefetching: InProcess[tuple[str, str], None] = InProcess()
+        """Those with a prefetch in flight."""
+        self._releasing_stale = False
+        self._loop = self._outstanding.loop
         self._stopped = False
         self._described = describe(options, options.topics, instance.clock.wall_ms())
 
@@ -305,16 +356,17 @@ class PopConsumer:
 
     async def __anext__(self) -> Received:
         """The next message. Ends when the consumer's block is left."""
-        await anyio.lowlevel.checkpoint()
+        await self._loop.checkpoint()
         while True:
             message = await self._offered.take()
-            if owner_of(message).expires > anyio.current_time():
+            if owner_of(message).expires > self._loop.now():
                 return message
 
     async def receive(self, *, max: int = COUNT_MAX, wait: float = HOLD_S) -> list[Received]:
         """Up to `max` messages, waiting up to `wait` seconds for the first one.
 
-        One request fetches at most 32. An ordered consumer gets one message of a queue at a time.
+        One request fetches at most 1,024, from Apache's broker 32. An ordered consumer gets one message of a queue at a
+        time.
         """
         found: list[Received] = []
         extra = 0 if self._options.ordered or max < 1 else max - 1
@@ -344,12 +396,27 @@ class PopConsumer:
 
         Returning acknowledges; raising is as in a message's block. `extend`: messages whose handlers take longer than
         the invisible time stay invisible until they are done. A plain function runs in a worker thread.
+
+        Unless the consumer is ordered, the next handler starts while the acknowledgement is being committed; `run`
+        returns when all of them are.
         """
         check_concurrency(concurrency)
+        call, pipelines = as_async(handler, concurrency), dict[str, AckPipeline]()
+
+        async def handle(message: Received) -> None:
+            await call(message)
+            if not self._options.ordered:
+                out = owner_of(message)
+                if out.group not in pipelines:
+                    batcher = self._outstanding.acks(out.group)
+                    pipelines[out.group] = AckPipeline(batcher, acks, self._instance.default_timeout)
+                out.pipeline = pipelines[out.group]
+
         async with anyio.create_task_group() as work:
             if extend:
                 work.start_soon(self._outstanding.keep_invisible)
-            await run_handlers(self, handler, concurrency=concurrency, task_status=task_status)
+            async with anyio.create_task_group() as acks:
+                await run_handlers(self, handle, concurrency=concurrency, task_status=task_status)
             work.cancel_scope.cancel()
 
     async def keep_invisible(self) -> None:
@@ -388,6 +455,7 @@ class PopConsumer:
             for place in [place for place in self._pollers if place[0] == topic]:
                 self._pollers.pop(place).cancel()
                 self._outstanding.passed_over.discard(place)
+                self._backlogs.discard(place)
         for topic, (wanted, since_ms) in matches.items():
             if topic not in self._topics:
                 await self._broker.find_topic(self.group, topic, wanted, create=False)
@@ -442,18 +510,7 @@ class PopConsumer:
                 if start is Start.LAST and topic in self._matched:
                     await self._begin_at(topic, group, self._matched[topic])
                     start = Start.FIRST
-                found = await self._api.pop(
-                    targets[tries % len(targets)],
-                    group,
-                    topic,
-                    wanted,
-                    count=min(max(self._offered.waiting + self._extra, 1), COUNT_MAX),
-                    invisible_ms=round(self._options.invisible * 1000),
-                    hold_s=HOLD_S,
-                    start=start,
-                    ordered=self._options.ordered,
-                    attempt=attempt,
-                )
+                await self._pop(targets[tries % len(targets)], group, topic, wanted, start, attempt)
             except TrimqError as error:
                 text = "pop failed, tried elsewhere" if isinstance(error, Disconnected) else "pop refused"
                 log.log(refusals.level(error), text, extra={"topic": topic, "group": group, "error": error})
@@ -464,32 +521,89 @@ class PopConsumer:
             backoff.reset()
             refusals.reset()
             attempt, tries = self._new_attempt(), 0
-            self._arrived(group, topic, wanted, found)
+
+    async def _pop(self, addr: str, group: str, topic: str, wanted: Filter, start: Start, attempt: str) -> None:
+        """Pop for those who wait, and ahead of them from a backlog. Raises `TrimqError`.
+
+        The broker does not hold a prefetch, since handlers may be slow by the time it finds something. So it ends soon,
+        and is not cancelled: a closing consumer has to release its messages.
+        """
+        place, options, offered, prefetch = (topic, group), self._options, self._offered, self._outstanding.prefetch
+        count, ahead = offered.waiting + self._extra, 0
+        if options.ordered:
+            count = min(count, COUNT_MAX)
+        elif place in self._backlogs:
+            ahead = prefetch.limit(self._loop.now()) // len(self._backlogs)
+        if ahead:
+            self._prefetching.enter(place, None)
+        try:
+            with anyio.CancelScope(shield=ahead > 0):
+                found, more = await self._api.pop(
+                    addr,
+                    group,
+                    topic,
+                    wanted,
+                    count=max(count + ahead, 1),
+                    invisible_ms=round(options.invisible * 1000),
+                    hold_s=0 if ahead else HOLD_S,
+                    start=start,
+                    ordered=options.ordered,
+                    attempt=attempt,
+                )
+            if more and not options.ordered and place in self._pollers:
+                self._backlogs.add(place)
+            else:
+                self._backlogs.discard(place)
+            offered.set_low_water(prefetch.limit(self._loop.now()) if self._backlogs else 0)
+            self._arrived(group, topic, wanted, found, prefetched=ahead > 0)
+        finally:
+            self._prefetching.leave(place)
+
+    async def _release_stale(self) -> None:
+        """Release prefetched messages if the handlers have slowed down. Ends when none is waiting."""
+        while any(owner_of(message).stale_at < inf for message in self._offered.ready) or self._prefetching.held:
+            await anyio.sleep(self._outstanding.prefetch.stale_s / 2)
+            await self._outstanding.release_unseen(anyio.current_time())
+        self._releasing_stale = False
 
     def _new_attempt(self) -> str:
         """Repeated after a lost answer, an ordered pop gets the same messages again instead of waiting for them."""
         return f"{self._instance.rng.getrandbits(64):016x}" if self._options.ordered else ""
 
-    def _arrived(self, group: str, topic: str, wanted: Filter, found: list[Popped]) -> None:
+    def _arrived(self, group: str, topic: str, wanted: Filter, found: list[Popped], *, prefetched: bool) -> None:
         successors: dict[tuple[int, int], deque[Received]] = {}
-        route = self._instance.routes.known(topic)
-        for popped, out in self._outstanding.popped(group, found):
-            logical = route is not None and bool(route.owners) and popped.handle.retry == NORMAL
-            queue = Queue(topic, LOGICAL_GROUP if logical else group, popped.handle.queue)
-            for message in decode_records(popped.raw, queue, wanted, out):
-                if popped.count or message.topic != topic:
-                    message = replace(message, attempt=message.attempt + popped.count, topic=topic)
-                if not self._options.ordered:
-                    self._offered.offer([message])
-                elif (place := (popped.handle.retry, queue.id)) not in successors:
-                    out.batch = successors[place] = deque()
-                    self._offered.offer([message])
-                else:
-                    out.batch = successors[place]
-                    out.batch.append(message)
-                break
-            else:
+        queues: dict[tuple[int, int], Queue] = {}
+        ready: list[Received] = []
+        route, outstanding = self._instance.routes.known(topic), self._outstanding
+        tags, ordered, now = tags_of(wanted), self._options.ordered, self._loop.now()
+        stale_at = now + outstanding.prefetch.stale_s if prefetched else inf
+        for popped in found:
+            place = (popped.handle.retry, popped.handle.queue)
+            if (queue := queues.get(place)) is None:
+                logical = route is not None and bool(route.owners) and popped.handle.retry == NORMAL
+                queue = queues[place] = Queue(topic, LOGICAL_GROUP if logical else group, popped.handle.queue)
+            out = Out(outstanding, group, topic, popped, now, stale_at)
+            message = decode_record(popped.record, queue, tags, out)
+            if message is None:
                 self._tasks.start_soon(out.drop)  # the tag's hash was right and the tag is not
+                continue
+            if popped.count or message.topic != topic:
+                message = replace(message, attempt=message.attempt + popped.count, topic=topic)
+            if not ordered:
+                ready.append(message)
+            elif place not in successors:
+                out.batch = successors[place] = deque()
+                ready.append(message)
+            else:
+                out.batch = successors[place]
+                out.batch.append(message)
+        if ready:
+            self._offered.offer(ready)
+        if self._stopped:
+            outstanding.withdraw()
+        elif prefetched and not self._releasing_stale:
+            self._releasing_stale = True
+            self._tasks.start_soon(self._release_stale)
 
     # The end
 
@@ -497,12 +611,15 @@ class PopConsumer:
         """No new messages from here on; iterations end."""
         self._stopped = True
         self._offered.close()
+        if not self._options.ordered:
+            self._outstanding.withdraw()
         for scope in self._pollers.values():
             scope.cancel()
 
     async def _leave(self) -> None:
         """Let handlers end, give back what nobody has looked at."""
         await self._outstanding.in_process.let_end()
+        await self._prefetching.let_end()
         await self._outstanding.give_back()
 
 

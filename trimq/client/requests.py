@@ -14,6 +14,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 import anyio
+import msgspec
 
 from trimq.client.connection import Instance, Link, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES
@@ -44,8 +45,10 @@ from trimq.wire.headers.offset import (
     UpdateOffsetHeader,
 )
 from trimq.wire.headers.pop import (
+    COUNT_MAX,
     INIT_MAX,
     INIT_MIN,
+    LARGE_COUNT_MAX,
     PopHeader,
     PopResponse,
 )
@@ -514,13 +517,16 @@ class PopApi:
         start: Start,
         ordered: bool,
         attempt: str,
-    ) -> list[Popped]:
-        """Up to `count` messages of any queue of one replica group. Raises `Disconnected`, or what refused it."""
+    ) -> tuple[list[Popped], bool]:
+        """Up to `count` messages of any queue of one replica group, and whether a large pop would find more.
+
+        Brokers without large pops deliver 32 at most. Raises `Disconnected`, or what refused it.
+        """
         header = PopHeader(
             consumer_group=self._group,
             topic=topic,
             queue_id=ANY_QUEUE,
-            max_msg_nums=count,
+            max_msg_nums=min(count, COUNT_MAX),
             invisible_time=invisible_ms,
             poll_time=round(hold_s * 1000),
             born_time=self._instance.clock.wall_ms(),
@@ -534,17 +540,21 @@ class PopApi:
         try:
             with anyio.fail_after(hold_s + HOLD_MARGIN_S):
                 link = await self._instance.links.get(addr)
+                if link.is_trimq:
+                    header = msgspec.structs.replace(header, count_max=min(count, LARGE_COUNT_MAX))
                 response = await self._request(link, group, topic, header)
         except TimeoutError as error:
             raise Disconnected(f"{addr} did not answer a pop within {hold_s + HOLD_MARGIN_S:g} s") from error
         self._instance.note_leader(self._instance.routes.group(group), response)
         if response.code in _NOTHING:
             self._note_unacknowledged(group, topic, PopResponse.from_ext(response.ext).unacknowledged)
-            return []
+            return [], False
         if response.code != ResponseCode.SUCCESS:
             raise refusal(response, addr)
         self._held_up.discard((group, topic))
-        return read_popped(response.ext, response.body, group, topic, self._group)
+        head = PopResponse.from_ext(response.ext)
+        found = read_popped(response.ext, response.body, group, topic, self._group)
+        return found, head.large_pops and head.rest_num > 0
 
     async def _request(self, link: Link, group: str, topic: str, header: PopHeader) -> Command:
         """As `Channel.invoke`; but who is cancelled meanwhile leaves nobody's messages behind.

@@ -12,6 +12,7 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
+from functools import partial
 from math import inf
 from typing import Protocol, TypeVar
 
@@ -150,7 +151,7 @@ class _Sleeper:
 
 
 class EventLoop:
-    """What a producer asks of the event loop for every message, found once.
+    """The functions of the event loop that are called for every message, looked up once.
 
     AnyIO looks for the library in use at each call, which is a tenth of what a message costs here; under Trio its own
     functions are taken.
@@ -162,7 +163,12 @@ class EventLoop:
         self.event: Callable[[], Waitable] = trio.Event if trios else anyio.Event
         self.sleeper: Callable[[], Waitable] = _Sleeper if trios else anyio.Event
         """Makes an event for one task, which has to wait for it at once."""
-        self.now: Callable[[], float] = trio.current_time if trios else anyio.current_time
+        self.now: Callable[[], float] = trio.current_time
+        self.checkpoint: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        if not trios:
+            import asyncio  # noqa: TID251  (the two calls that AnyIO would make)
+
+            self.now, self.checkpoint = asyncio.get_running_loop().time, partial(asyncio.sleep, 0)
         self._effective = trio.current_effective_deadline if trios else anyio.current_effective_deadline
 
     def bounded_deadline(self, default_timeout: float) -> tuple[float, bool]:

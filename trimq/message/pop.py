@@ -12,8 +12,9 @@ Source: RocketMQ 5's ExtraInfoUtil and KeyBuilder.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
+
+import msgspec
 
 from trimq.errors import ProtocolError
 from trimq.message.names import RETRY_PREFIX
@@ -82,8 +83,7 @@ def real_topic(topic: str, group: str, flag: int) -> str:
     raise ProtocolError(f"retry flag {flag!r} is none of 0 to 3")
 
 
-@dataclass(frozen=True, slots=True)
-class Handle:
+class Handle(msgspec.Struct, frozen=True, gc=False):
     """The right to acknowledge one message, once."""
 
     start: int

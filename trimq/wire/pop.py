@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+
+import msgspec
+from msgspec.structs import replace
 
 from trimq.message.pop import (
     NORMAL,
@@ -24,12 +26,13 @@ from trimq.wire.headers.pop import AckHeader, ChangeInvisibleHeader, ChangeInvis
 __all__ = ["Popped", "ack_request", "hidden", "hide_request", "read_popped"]
 
 
-@dataclass(frozen=True, slots=True)
-class Popped:
+_POP_CK = POP_CK.encode()
+
+
+class Popped(msgspec.Struct, frozen=True, gc=False):
     """A message as it came, and the handle it came under."""
 
     record: Record
-    raw: bytes
     handle: Handle
     topic: str
     """Where it lies: the topic, or its retry topic."""
@@ -40,25 +43,22 @@ class Popped:
 def read_popped(ext: Mapping[str, str], body: bytes, broker: str, topic: str, consumer_group: str) -> list[Popped]:
     """The messages of an answer to a pop of `topic`. Raises `ProtocolError`, `RecordError`."""
     head = PopResponse.from_ext(ext)
-    starts, offsets = parse_starts(head.start_offset_info), parse_offsets(head.msg_offset_info)
-    counts = parse_counts(head.order_count_info)
+    starts, counts = parse_starts(head.start_offset_info), parse_counts(head.order_count_info)
     found: list[Popped] = []
-    at = 0
+    stored_as = topic.encode()
+    pop_ms, invisible_ms, revive_queue = head.pop_time, head.invisible_time, head.revive_qid
     for record in unpack_records(body):
-        text = parse(record.properties).get(POP_CK)
-        if text is not None:
+        if _POP_CK in record.properties and (text := parse(record.properties).get(POP_CK)) is not None:
             handle = Handle.parse(text)
+            flag, queue, offset = handle.retry, handle.queue, handle.offset
         else:
-            queue, lies_in = record.queue_id, record.topic.decode()
-            flag = NORMAL if lies_in == topic else retry_flag(lies_in)
-            start = starts.get((flag, queue), min(offsets.get((flag, queue), [record.queue_offset])))
-            handle = Handle(
-                start, head.pop_time, head.invisible_time, head.revive_qid, flag, broker, queue, record.queue_offset
-            )
-        count = counts.get((handle.retry, handle.queue, handle.offset), counts.get((handle.retry, handle.queue, -1), 0))
-        place = real_topic(topic, consumer_group, handle.retry)
-        found.append(Popped(record, body[at : at + record.size], handle, place, count))
-        at += record.size
+            queue, offset = record.queue_id, record.queue_offset
+            flag = NORMAL if record.topic == stored_as else retry_flag(record.topic.decode())
+            if (start := starts.get((flag, queue))) is None:
+                start = starts[flag, queue] = min(parse_offsets(head.msg_offset_info).get((flag, queue), [offset]))
+            handle = Handle(start, pop_ms, invisible_ms, revive_queue, flag, broker, queue, offset)
+        count = counts.get((flag, queue, offset), counts.get((flag, queue, -1), 0)) if counts else 0
+        found.append(Popped(record, handle, real_topic(topic, consumer_group, flag) if flag else topic, count))
     return found
 
 

@@ -12,17 +12,20 @@ from broker.server.request import Refused
 from trimq.message.names import BadName, check_group
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.codes import ResponseCode
+from trimq.wire.headers.pop import COUNT_MAX, LARGE_COUNT_MAX, PopHeader
 
 __all__ = ["COUNT_MAX", "INVISIBLE_MAX_MS", "check_amount", "check_wait", "topic_of"]
 
 
-COUNT_MAX = 32
 INVISIBLE_MAX_MS = 12 * 3_600_000
 ATTEMPT_MAX = 128
 
 
-def check_amount(broker: str, count: int, invisible_ms: int) -> None:
+def check_amount(broker: str, header: PopHeader) -> None:
     """How many messages, and for how long. Raises `Refused`."""
+    count, invisible_ms = header.max_msg_nums, header.invisible_time
+    if header.count_max != -1 and not 1 <= header.count_max <= LARGE_COUNT_MAX:
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"countMax {header.count_max}: ask for 1 to {LARGE_COUNT_MAX}")
     if not 1 <= count <= COUNT_MAX:
         raise Refused(
             ResponseCode.INVALID_PARAMETER,

@@ -33,7 +33,7 @@ from trimq.message.compression import decompress
 from trimq.message.pop import ANY_QUEUE, NORMAL, RETRY
 from trimq.message.record import iter_records, unpack_record
 from trimq.message.sysflag import COMPRESSED
-from trimq.wire.headers.pop import INIT_MIN
+from trimq.wire.headers.pop import COUNT_MAX, INIT_MIN
 
 if TYPE_CHECKING:
     from broker.metadata.in_flight import OrderedBatch
@@ -193,7 +193,8 @@ class PopSelector(Feature):
             if left <= 0 or capacity <= 0 or (gid, part.key) in self.reading:
                 got.rest += queue.count_from(part.start)
             elif part.start < end:
-                in_memory = self._read(wait, part, left, capacity, sum(each.expanded for each in got.parts))
+                used = sum(each.expanded for each in got.parts)
+                in_memory = self._read(wait, part, self.allowance(part, left), capacity, used)
                 if not in_memory:
                     got.disk = got.disk or part
                 elif part.refusal is not None:
@@ -209,6 +210,11 @@ class PopSelector(Feature):
         if got.count:
             got.disk = None
         return got
+
+    def allowance(self, part: Part, count: int) -> int:
+        """Reduce `count`, so that a large pop exceeds `OUT_MAX` by no more than an ordinary one does."""
+        in_flight = self._admission.view.tables.pop.queue(part.gid, part.key)
+        return min(count, max(OUT_MAX - len(in_flight or ()), COUNT_MAX))
 
     def _out(self, gid: int, key: int) -> int:
         """How many messages of a queue a consumer group has out. The operator hears of it when the limit is reached."""

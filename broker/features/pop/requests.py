@@ -82,14 +82,16 @@ class PopProcessor(Feature):
     def pop(self, request: TypedRequest[PopHeader], reply: ReplyTo) -> bytes | None:
         """Code 200050: answer, read from disk, or hold. Raises `Refused`."""
         header = request.header
-        check_amount(self._config.broker_name, header.max_msg_nums, header.invisible_time)
+        check_amount(self._config.broker_name, header)
         self._check_owner(header)
         wanted = self._filter(header)
         if wanted is None:
             self._compile_first(request, reply)
             return None
         wait = self._wait(request, reply, header.attempt_id, wanted)
-        wait.count, wait.invisible_ms, wait.init = header.max_msg_nums, header.invisible_time, header.init_mode
+        wait.large = header.count_max > 0
+        wait.count = header.count_max if wait.large else header.max_msg_nums
+        wait.invisible_ms, wait.init = header.invisible_time, header.init_mode
         wait.expanded_max, wait.forwarded = header.expanded_max, bool(header.origin)
         wait.own, wait.own_retries = _numbers(header.own_queues), _numbers(header.own_retries)
         check_wait(self._config, self._admission, wait)
@@ -312,8 +314,9 @@ class PopProcessor(Feature):
 
         async def work() -> None:
             wanted, size = wanted_of(wait, part), self._config.cold_bytes
+            count = self.choosing.allowance(part, wait.count)
             try:
-                found = await part.queue.fetch(wait, wanted, part.start, wait.count, size, counted=False)
+                found = await part.queue.fetch(wait, wanted, part.start, count, size, counted=False)
             except (OSError, StoreError) as error:
                 self._respond(wait, ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}")
                 return

@@ -52,6 +52,7 @@ class PopResponses:
             invisible_time=wait.invisible_ms,
             revive_qid=revive,
             rest_num=rest,
+            large_pops=wait.large,
             start_offset_info=format_starts((part.flag, queue_of(part.key), part.start) for part in parts),
             msg_offset_info=format_offsets((part.flag, queue_of(part.key), part.offsets) for part in parts),
             order_count_info=format_counts(_counts(wait, part) for part in parts) if wait.ordered else "",

@@ -51,6 +51,8 @@ class PopWait(HeldRequest):
     """The same for the group's retry topic; None: all, unless a member pulls."""
     forwarded: bool = False
     """By another replica group, where its acknowledgements will arrive: so it takes no retries, which lie here."""
+    large: bool = False
+    """The request has `count_max`."""
     expanded_max: int = -1
     """Bytes of the response, decompressed; -1: compressed bodies count as they are stored."""
     query_only: bool = False

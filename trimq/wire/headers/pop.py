@@ -8,8 +8,10 @@ from trimq.errors import ProtocolError
 from trimq.wire.headers.base import I32, I64, Header
 
 __all__ = [
+    "COUNT_MAX",
     "INIT_MAX",
     "INIT_MIN",
+    "LARGE_COUNT_MAX",
     "REJECTED_MAX",
     "AckHeader",
     "BatchAckResponse",
@@ -26,6 +28,10 @@ __all__ = [
 
 INIT_MIN = 0
 INIT_MAX = 1
+COUNT_MAX = 32
+"""The largest `max_msg_nums`."""
+LARGE_COUNT_MAX = 1_024
+"""The largest `count_max`."""
 REJECTED_MAX = 1_000
 """Messages that the response to a batch acknowledgement can list."""
 
@@ -33,7 +39,7 @@ REJECTED_MAX = 1_000
 class PopHeader(Header, frozen=True, kw_only=True):
     """200050."""
 
-    quiet = frozenset({"expanded_max"})
+    quiet = frozenset({"count_max", "expanded_max"})
 
     consumer_group: str
     topic: str
@@ -55,6 +61,8 @@ class PopHeader(Header, frozen=True, kw_only=True):
     """trimq extension, with queue -1: any of these only, `,1,3,`. The others belong to members that pull."""
     own_retries: str = ""
     """The same for the consumer group's retry topic, which a pop otherwise leaves alone while a member pulls."""
+    count_max: I32 = -1
+    """trimq extension: replaces `max_msg_nums`, which stays within the 32 that other brokers accept."""
     expanded_max: I32 = -1
     """trimq extension: bytes of all messages together, decompressed. A larger or undecodable message comes alone."""
     origin: str = ""
@@ -64,7 +72,7 @@ class PopHeader(Header, frozen=True, kw_only=True):
 class PopResponse(Header, frozen=True, kw_only=True):
     """Clients read the first four on every answer; also the answer to a peek."""
 
-    quiet = frozenset({"unacknowledged"})
+    quiet = frozenset({"large_pops", "unacknowledged"})
 
     pop_time: I64 = 0
     invisible_time: I64 = 0
@@ -75,6 +83,8 @@ class PopResponse(Header, frozen=True, kw_only=True):
     order_count_info: str = ""
     unacknowledged: I32 = 0
     """trimq extension, when nothing was found: so many of the group's messages are out that a queue gives no more."""
+    large_pops: bool = False
+    """trimq extension, with messages: the broker honoured `count_max`."""
 
 
 class AckHeader(Header, frozen=True, kw_only=True):

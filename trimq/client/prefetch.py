@@ -1,0 +1,50 @@
+"""Sizes a pop consumer's prefetch by the speed of its handlers.
+
+A prefetched message is invisible to the other members and its lease runs, so a consumer prefetches only what it will
+finish within about 50 ms. A consumer with slow handlers or little traffic prefetches nothing. No I/O and no clock.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+__all__ = ["Prefetch"]
+
+INTERVAL_S: Final = 0.1
+"""Finished messages are counted over intervals of this length."""
+FINISHED_MIN: Final = 32
+"""Per interval. With fewer, one pop for each free handler keeps up."""
+LIMIT_MAX: Final = 512
+
+
+class Prefetch:
+    """Counts the messages that were finished promptly after their arrival."""
+
+    __slots__ = ("_current", "_interval_ends", "_interval_s", "_previous", "_prompt_s", "stale_s")
+
+    def __init__(self, invisible_s: float) -> None:
+        self._interval_s = min(INTERVAL_S, invisible_s / 20)
+        self._prompt_s = 3 * self._interval_s
+        self.stale_s = 10 * self._interval_s
+        """A prefetched message that has waited so long for a handler is released."""
+        self._interval_ends = float("-inf")
+        self._current = self._previous = 0
+
+    def finished(self, arrived: float, now: float) -> None:
+        """Slow messages do not count: many slow handlers that end together are no reason to prefetch."""
+        if now - arrived < self._prompt_s:
+            if now >= self._interval_ends:
+                self._next_interval(now)
+            self._current += 1
+
+    def limit(self, now: float) -> int:
+        """Fetch up to this many more messages when fewer than this wait for a handler."""
+        if now >= self._interval_ends:
+            self._next_interval(now)
+        count = max(self._current, self._previous)
+        return min(count // 2, LIMIT_MAX) if count >= FINISHED_MIN else 0
+
+    def _next_interval(self, now: float) -> None:
+        self._previous = self._current if now < self._interval_ends + self._interval_s else 0
+        self._current = 0
+        self._interval_ends = now + self._interval_s
