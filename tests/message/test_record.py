@@ -20,6 +20,7 @@ from trimq.message.record import (
     record_size,
     unpack_record,
     unpack_records,
+    unpack_records_plainly,
     with_store_host,
 )
 from trimq.message.sysflag import BORN_HOST_V6, STORE_HOST_V6, with_hosts
@@ -201,3 +202,19 @@ def test_a_record_is_read_in_the_middle_of_a_buffer() -> None:
     raw = b"before" + packed() + b"behind"
     assert bytes(unpack_record(raw, 6).body) == b"hello"
     assert unpack_record(memoryview(raw), 6).topic == b"T1"
+
+
+@PROPERTY
+@given(st.lists(record_fields, min_size=1, max_size=3), st.integers(0, 2000), st.integers(0, 255))
+def test_compiled_unpacking_equals_the_plain_one(records: list[dict[str, Any]], at: int, flip: int) -> None:
+    def outcome(unpack: Any, data: bytes) -> object:
+        try:
+            return unpack(data)
+        except RecordError as error:
+            return str(error)
+
+    ordinary = {"born_host": b"bornhost", "store_host": b"storhost", "topic": b"T"}
+    whole = b"".join(pack_record(**fields | ordinary) for fields in records)
+    at %= len(whole)
+    for data in (whole, whole[:at], whole[:at] + bytes([whole[at] ^ flip]) + whole[at + 1 :]):
+        assert outcome(unpack_records, data) == outcome(unpack_records_plainly, data)

@@ -4,7 +4,7 @@ from array import array
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from trimq.message.record import Buffer
+from trimq.message.record import Buffer, Record
 
 def walk(
     records: Buffer,
@@ -26,6 +26,9 @@ def updated_properties(raw: bytes, values: Mapping[bytes, bytes]) -> bytes:
 
 def parse_properties(raw: str | bytes | memoryview) -> dict[str, str]:
     """See `trimq.message.properties.parse_plainly`."""
+
+def unpack_ordinary(data: bytes, record: type[Record], crc32: Callable[[Buffer], int]) -> list[Record] | None:
+    """See `trimq.message.record.unpack_records_plainly`. None if a record is damaged, or has another layout."""
 
 IdTable: Any
 """See `broker.metadata.id_window.PlainIdTable`."""

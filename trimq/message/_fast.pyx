@@ -392,6 +392,51 @@ def split_frames(bytes data, int64_t least, int64_t most):
     return frames, at
 
 
+def unpack_ordinary(bytes data, record, crc32):
+    """See `trimq.message.record.unpack_records_plainly`. None if a record is damaged, or has another layout."""
+    cdef const uint8_t* raw = data
+    cdef const uint8_t* head
+    cdef Py_ssize_t at = 0, total = len(data), end, topic_at, props_at
+    cdef list records = []
+    view = memoryview(data)
+    while at < total:
+        head = raw + at
+        if total - at < LEAST or _u4(head + 4) != MAGIC or _u4(head + 36) & HOSTS_V6:
+            return None
+        end = at + <Py_ssize_t>_u4(head)
+        topic_at = at + FIXED + 1 + <Py_ssize_t>_u4(head + 84)
+        if end > total or topic_at + 2 > end:
+            return None
+        props_at = topic_at + raw[topic_at - 1] + 2
+        if props_at > end or props_at + (<Py_ssize_t>raw[props_at - 2] << 8 | raw[props_at - 1]) != end:
+            return None
+        body = view[at + FIXED : topic_at - 1]
+        if <uint32_t>crc32(body) & 0x7FFFFFFF != _u4(head + 8):
+            return None
+        records.append(
+            record(
+                size=end - at,
+                body_crc=_u4(head + 8),
+                queue_id=<int32_t>_u4(head + 12),
+                flag=<int32_t>_u4(head + 16),
+                queue_offset=<int64_t>_u8(head + 20),
+                position=<int64_t>_u8(head + 28),
+                sys_flag=<int32_t>_u4(head + 36),
+                born_ms=<int64_t>_u8(head + 40),
+                born_host=PyBytes_FromStringAndSize(<const char*>head + 48, 8),
+                store_ms=<int64_t>_u8(head + 56),
+                store_host=PyBytes_FromStringAndSize(<const char*>head + 64, 8),
+                reconsume_times=<int32_t>_u4(head + 72),
+                prepared_offset=<int64_t>_u8(head + 76),
+                body=body,
+                topic=PyBytes_FromStringAndSize(<const char*>raw + topic_at, props_at - 2 - topic_at),
+                properties=PyBytes_FromStringAndSize(<const char*>raw + props_at, end - props_at),
+            )
+        )
+        at = end
+    return records
+
+
 # -- the order of the key index ---------------------------------------------------------------------------------------
 
 cdef enum:

@@ -33,6 +33,13 @@ from zlib_ng.zlib_ng import crc32
 from trimq.errors import BadRequest, RecordError
 from trimq.message.sysflag import BORN_HOST_V6, HOST_MASK, STORE_HOST_V6
 
+try:
+    from trimq.message._fast import unpack_ordinary
+except ImportError:  # installed without a compiler
+    _unpack = None
+else:
+    _unpack = unpack_ordinary
+
 __all__ = [
     "MAGIC_V1",
     "MAGIC_V2",
@@ -49,6 +56,7 @@ __all__ = [
     "renumbered",
     "unpack_record",
     "unpack_records",
+    "unpack_records_plainly",
     "with_position",
     "with_store_host",
 ]
@@ -313,6 +321,13 @@ def with_store_host(raw: bytes, host: bytes) -> bytes:
 
 def unpack_records(buf: Buffer, *, check_body: bool = True) -> list[Record]:
     """All records of a pull answer, back to back."""
+    if _unpack is not None and type(buf) is bytes and check_body and (found := _unpack(buf, Record, crc32)) is not None:
+        return found
+    return unpack_records_plainly(buf, check_body=check_body)
+
+
+def unpack_records_plainly(buf: Buffer, *, check_body: bool = True) -> list[Record]:
+    """The same without compiled code, for every layout. It raises the errors."""
     records: list[Record] = []
     at = 0
     while at < len(buf):
