@@ -228,6 +228,20 @@ async def test_messages_that_wait_for_a_slow_handler_use_no_attempts(sim, kind):
         assert await letters_of(mq) == []
 
 
+@pytest.mark.parametrize("kind", ["pop", "ordered pop"])
+@one_node
+async def test_a_consumers_own_limit_counts_attempts_that_time_out(sim, kind):
+    async with sim.client() as mq:
+        await one_queue(mq, b"hangs")
+        async with consume(mq, kind, invisible=1, max_attempts=2) as consumer:
+            assert [(await anext(consumer)).attempt for _ in range(2)] == [1, 2]
+            assert await consumer.receive(wait=3) == []
+            await mq.send("t", b"next")
+            assert attempts(await take(consumer, 1)) == [(b"next", 1)]
+        (letter,) = await letters_of(mq)
+        assert letter.reason == "the last attempt was not acknowledged"
+
+
 @simulate(seeds=1, settings=SimSettings(nodes=3))
 async def test_a_release_survives_a_failover(sim):
     async with sim.client() as mq:

@@ -44,7 +44,7 @@ from trimq.client.delivery import InProcess, Offered, check_concurrency, run_han
 from trimq.client.encoding import decode_record, tags_of
 from trimq.client.filter_conflicts import require_no_conflict
 from trimq.client.model import Filter, Queue, Received, Start
-from trimq.client.options import INVISIBLE_MAX_S, PopOptions
+from trimq.client.options import DEFAULT_ATTEMPTS, INVISIBLE_MAX_S, PopOptions
 from trimq.client.prefetch import Prefetch
 from trimq.client.push_consumer import describe
 from trimq.client.refusals import Refusals
@@ -253,6 +253,15 @@ class Out:
         await self._all.retries.dead_letter(message, cause)
         await self.acknowledge(message)
 
+    async def dead_letter_unseen(self, message: Received) -> None:
+        """Its last attempt has timed out. Leaves `in_process`, which the caller has entered."""
+        try:
+            await self.put_aside(message, Failure("the last attempt was not acknowledged"))
+        except TrimqError as error:
+            log.info("message not dead-lettered, it comes again", extra={"group": self._all.group, "error": error})
+        finally:
+            self.left(message)
+
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
         await send_reply(self._all.instance, message, body, tag=tag, own=properties)
 
@@ -345,6 +354,7 @@ class PopConsumer:
         self._prefetching: InProcess[tuple[str, str], None] = InProcess()
         """Those with a prefetch in flight."""
         self._releasing_stale = False
+        self._attempts_max = inf if options.max_attempts is DEFAULT_ATTEMPTS else options.max_attempts
         self._loop = self._outstanding.loop
         self._stopped = False
         self._described = describe(options, options.topics, instance.clock.wall_ms())
@@ -359,8 +369,19 @@ class PopConsumer:
         await self._loop.checkpoint()
         while True:
             message = await self._offered.take()
-            if owner_of(message).expires > self._loop.now():
+            if self._admit(message):
                 return message
+
+    def _admit(self, message: Received) -> bool:
+        """Whether a handler gets the message. Dead-letters one past `max_attempts`, which brokers do not know."""
+        out = owner_of(message)
+        if out.expires <= self._loop.now():
+            return False
+        if message.attempt > self._attempts_max:
+            out.entered(message)
+            self._tasks.start_soon(out.dead_letter_unseen, message)
+            return False
+        return True
 
     async def receive(self, *, max: int = COUNT_MAX, wait: float = HOLD_S) -> list[Received]:
         """Up to `max` messages, waiting up to `wait` seconds for the first one.
@@ -376,11 +397,10 @@ class PopConsumer:
                 found.append(await anext(self))
         finally:
             self._extra -= extra
-        now = anyio.current_time()
         ready = self._offered.ready
         while ready and len(found) < max:
             message = ready.popleft()
-            if owner_of(message).expires > now:
+            if self._admit(message):
                 found.append(message)
         return found
 
