@@ -24,6 +24,7 @@ from trimq.client.options import PushOptions
 from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.request_reply import send_reply
 from trimq.client.retries import Retries, after_last_attempt
+from trimq.client.timing import EventLoop
 from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import Failure
@@ -207,6 +208,7 @@ class HandlerQueue:
         self._retries = Retries(instance, options)
         self._tasks = tasks
         self._settled = anyio.Event()
+        self._now = EventLoop().now
         self._bytes_held = 0
         self._paused: set[Queue] = set()
         self._first: Received | None = None
@@ -299,7 +301,7 @@ class HandlerQueue:
     # For the messages
 
     def entered(self, message: Received) -> None:
-        now = anyio.current_time()
+        now = self._now()
         self.in_process.enter((_holding(message), message.offset), (message, now))
         self._running.entered(message, now)
 

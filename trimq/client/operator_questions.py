@@ -20,10 +20,11 @@ import anyio
 
 from trimq.client.connection import Instance
 from trimq.client.encoding import decode_records
-from trimq.client.model import Queue, Received, Tag
+from trimq.client.model import MessageOwner, Queue, Received, Tag
 from trimq.client.options import PushOptions
 from trimq.client.queue_reader import Reader
 from trimq.client.request_reply import send_reply
+from trimq.client.timing import EventLoop
 from trimq.errors import BadRequest, ProtocolError
 from trimq.message.retry import Failure
 from trimq.wire.body.heartbeat import MQ, SubscriptionData
@@ -220,7 +221,9 @@ class ConsumeRates:
             samples.append((now, {name: counts.copy() for name, counts in self._counts.items()}))
             while len(samples) > 1 and now - samples[0][0] > SPAN_S:
                 samples.popleft()
-        return self._counts.setdefault(topic, _Counts())
+        if topic not in self._counts:
+            self._counts[topic] = _Counts()
+        return self._counts[topic]
 
     def statuses(self, now: float) -> dict[str, ConsumeStatus]:
         """Rates since the oldest sample that is kept (a minute at most)."""
@@ -253,7 +256,8 @@ class Running:
         self._readers = readers
         self._ordered = options.ordered
         self._rates = ConsumeRates()
-        self._entered_at: dict[tuple[Queue, int], float] = {}
+        self._now = EventLoop().now
+        self._entered_at: dict[tuple[MessageOwner, int], float] = {}
         self._last_consumed: dict[Queue, int] = {}
 
     def pulled(self, reader: Reader, count: int) -> None:
@@ -261,16 +265,16 @@ class Running:
         self._rates.pulled(reader.queue.topic, count, reader.last_pull_s, anyio.current_time())
 
     def entered(self, message: Received, now: float) -> None:
-        self._entered_at[message.queue, message.offset] = now
+        self._entered_at[message._home, message.offset] = now
 
     def left(self, message: Received) -> None:
-        self._entered_at.pop((message.queue, message.offset), None)
+        self._entered_at.pop((message._home, message.offset), None)
 
     def handled(self, message: Received, *, ok: bool) -> None:
         """A handler is done with it; noted once, and not for what never was in a block."""
-        began = self._entered_at.pop((message.queue, message.offset), None)
+        began = self._entered_at.pop((message._home, message.offset), None)
         if began is not None:
-            now = anyio.current_time()
+            now = self._now()
             self._rates.handled(message.topic, now - began, now, ok=ok)
             self._last_consumed[message.queue] = self._instance.clock.wall_ms()
             if self._instance.tracer is not None:

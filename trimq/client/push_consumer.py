@@ -33,7 +33,7 @@ from trimq.client.operator_questions import Questions, Running
 from trimq.client.options import ConsumerOptions, PushOptions
 from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.requests import filter_kind
-from trimq.client.timing import open_background
+from trimq.client.timing import EventLoop, open_background
 from trimq.client.wildcards import Match, Wildcards
 from trimq.errors import BadRequest
 from trimq.logs import library_log
@@ -137,6 +137,7 @@ class PushConsumer:
         self._ordered = options.ordered
         per_second = options.limits.per_second
         self._pace = Pace(per_second) if per_second != inf else None
+        self._checkpoint = EventLoop().checkpoint
         self._changes = RebalanceListeners()
         readers: dict[Queue, Reader] = {}
         self._running = Running(instance, options, readers)
@@ -157,7 +158,7 @@ class PushConsumer:
 
     async def __anext__(self) -> Received:
         """The next message of any assigned queue. Ends when the consumer's block is left."""
-        await anyio.lowlevel.checkpoint()
+        await self._checkpoint()
         while True:
             message = await self._delivery.offered.take()
             owner = message._home
