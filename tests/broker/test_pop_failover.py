@@ -192,3 +192,20 @@ async def test_a_repeated_ordered_acknowledgement_waits_for_a_majority_too(autoj
             await trio.sleep(0.01)
             assert await consumer.ack(taken) != 0
             nursery.cancel_scope.cancel()
+
+
+async def test_a_pop_whose_forwarder_has_died_takes_no_message(autojump_clock: MockClock) -> None:
+    async with open_cluster() as cluster:
+        leader = await cluster.ready()
+        follower = cluster.followers()[0]
+        async with open_user(cluster.world, leader.replica().address) as user:
+            await create(user, "T", 4)
+            async with open_user(cluster.world, follower.replica().address) as stranded:
+                with trio.move_on_after(1):
+                    await PopUser(stranded, "g", "T").request(hold_ms=9_000)
+                await follower.kill()
+            await trio.sleep(3)
+            consumer = PopUser(user, "g", "T")
+            await send(consumer, 1)
+            await trio.sleep(0.1)
+            assert len(await consumer.pop()) == 1

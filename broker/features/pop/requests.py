@@ -181,6 +181,9 @@ class PopProcessor(Feature):
 
     def _attempt(self, wait: PopWait, *, may_hold: bool) -> bool:
         """Answer if there is something; else hold, or say that there is nothing. True when it needs no more care."""
+        if wait.reply.closed:  # nothing reports the death of a replica that forwarded the pop
+            self.waits.release(wait)
+            return True
         try:
             self._adopt_retries(wait)
             got = self.choosing.gather(wait)
@@ -245,8 +248,6 @@ class PopProcessor(Feature):
         if wait.active:
             return False  # it is held and stays held
         if may_hold and trio.current_time() < wait.deadline:
-            if getattr(wait.reply, "closed", False):
-                return True
             if self.waits.add(wait):
                 self._counters.pops_held += 1
                 self.waking.watch(wait)
@@ -340,7 +341,7 @@ class PopProcessor(Feature):
 
     def _fetched(self, wait: PopWait, part: Part, found: Found) -> None:
         try:
-            queue = self._queues.find(part.key)
+            queue = None if wait.reply.closed else self._queues.find(part.key)
             fresh = None if queue is None else self.choosing.part(wait, part.flag, part.gid, queue)
             if fresh is not None and fresh.start == part.start and found.next_offset > part.start:
                 self.choosing.fill(wait, fresh, found)
