@@ -61,6 +61,9 @@ class Member:
     async def commit(self) -> None:
         """Make the cluster's offsets current."""
 
+    async def wait_for_burials(self) -> None:
+        """Wait until the messages whose last attempt has failed are dead letters."""
+
     async def _consume(self, task_status: trio.TaskStatus[None]) -> None:
         raise NotImplementedError
 
@@ -138,14 +141,14 @@ class GrpcMember(Member):
     _quiet_at = 0.0
 
     async def leave(self) -> None:
-        await self._wait_for_burials()
+        await self.wait_for_burials()
         await super().leave()
 
     async def crash(self) -> None:
-        await self._wait_for_burials()
+        await self.wait_for_burials()
         await super().crash()
 
-    async def _wait_for_burials(self) -> None:
+    async def wait_for_burials(self) -> None:
         """The broker learns that a last attempt has failed only when the message is visible again."""
         while trio.current_time() < self._quiet_at:  # noqa: ASYNC110  (it may be moved meanwhile)
             await trio.sleep_until(self._quiet_at)

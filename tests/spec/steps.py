@@ -538,6 +538,7 @@ class Reset(OnGroup):
         if sub.online:
             await stage.settle(sub)
             await trio.sleep(0.1)
+            await stage.members[self.group].wait_for_burials()
         stage.model.reset(self.group, self.topic, self.to)
         async with stage.deployment.connect() as mq:
             await mq.admin.reset(self.group, self.topic, to=trimq.Start(self.to))
