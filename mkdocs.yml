@@ -21,9 +21,10 @@ validation:
   nav: {omitted_files: warn}
 nav:
   - trimq: index.md
-  - Start: [getting-started.md, concepts.md, topics.md, console.md]
-  - Programs: [client.md, subscriptions.md, retries.md, lifetimes.md, frameworks.md, testing.md, simulation.md, compatibility.md]
-  - Running it: [operations.md, logical-queues.md, tiering.md, extensions.md, configuration.md, commands.md, limits.md, security.md, upgrade.md, troubleshooting.md, mqadmin.md]
-  - How it is built: [architecture.md, protocol.md, performance.md, contributing.md]
+  - Introduction: [getting-started.md, concepts.md, guarantees.md, migration.md]
+  - Applications: [client.md, grpc.md, subscriptions.md, retries.md, compaction.md, time-to-live.md, frameworks.md, testing.md]
+  - Operating: [deployment.md, replication.md, security.md, monitoring.md, console.md, operations.md, retention.md, tiering.md, logical-queues.md, backup.md, recovery.md, upgrade.md, drills.md, extensions.md, troubleshooting.md]
+  - Reference: [configuration.md, commands.md, topics.md, limits.md, compatibility.md, mqadmin.md, performance.md]
+  - Internals: [architecture.md, protocol.md, simulation.md, contributing.md]
   - 中文: [index.zh.md, getting-started.zh.md]
 not_in_nav: /decisions/

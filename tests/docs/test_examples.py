@@ -30,7 +30,8 @@ PAGES = [
     "README.zh.md",
     "docs/getting-started.md",
     "docs/client.md",
-    "docs/lifetimes.md",
+    "docs/compaction.md",
+    "docs/time-to-live.md",
     "docs/extensions.md",
     "docs/frameworks.md",
 ]

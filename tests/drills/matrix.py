@@ -1,6 +1,6 @@
 """Flush × replication × fault: what is promised of acknowledged messages, and what was observed.
 
-`python -m tests.drills.matrix` runs every cell of that table in docs/operations.md, section 2. A cell is a master and a
+`python -m tests.drills.matrix` runs every cell of the table of faults in docs/guarantees.md. A cell is a master and a
 slave as whole brokers, on disks whose unsynced bytes can be taken away and a network that can be cut. With `--processes
 DIR` the cells that need no power cut (kill -9 of the master; its folder deleted as well) are run again by processes on
 this machine, their slave killed where the link would be cut.
