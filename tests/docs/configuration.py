@@ -134,7 +134,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "authenticationEnabled": "the same",
         "authorizationEnabled": "the same",
         "initAuthenticationUser": "an admin who is made unless he exists: the first account, or a way back in",
-        "innerClientAuthenticationCredentials": "the account with which this broker asks others, made likewise; also the key that it proves to its [peers](security.md#brokers-among-themselves). The same in all files",
+        "innerClientAuthenticationCredentials": "the account with which this broker asks others, made likewise; also the key that it proves to its [peers](security.md#authentication-between-brokers). The same in all files",
         "peerAuthenticationRequired": "turn peers away that have no such line, or another one",
         "aclFile": "a `plain_acl.yml` whose accounts are taken over while there are none, or a folder: its `plain_acl.yml` and what is below `acl`; without this line `conf` of `ROCKETMQ_HOME`, or the folder of this file",
     },
@@ -290,7 +290,7 @@ def document() -> str:
         lines += [f"## {title}", "", *_table(effects, broker_keys(), changes=True), ""]
     lines += ["## Name server", "", "Changed in its file, followed by a restart.", ""]
     lines += [*_table(NAMESRV, namesrv_keys(), changes=False), ""]
-    lines += ["## RocketMQ's keys that stop the start", "", "A broker without them would break a promise.", ""]
+    lines += ["## RocketMQ keys that prevent startup", "", "A broker without them would break a promise.", ""]
     lines += ["| key | value | why |", "|---|---|---|"]
     lines += [f"| `{key}` | {', '.join(sorted(values)) or 'any'} | {why} |" for key, (values, why) in REFUSED.items()]
     lines += ["", "## RocketMQ's keys without effect", "", "The log names those that are set.", ""]
