@@ -8,9 +8,9 @@ functions that make these records are pure.
 **The end** (`TransactionProcessor`). A commit is one entry: the message in its real topic, and op 17, which ends the
 half message. So it is visible or not, whoever leads next. Decisions are remembered (`broker.metadata.transactions`):
 the same request again, after a lost answer, gets the same answer; a contradicting one is refused by name of what was
-decided. Reading the half message is the only thing that waits, and only if it has left the cache.
- Whether it is still open is looked up after that, in one
-step with placing the entry, in the leader's view: two requests that race cannot both win.
+decided. Reading the half message is the only thing that waits, and only if it has left the cache. Whether it is still
+open is looked up after that, in one step with placing the entry, in the leader's view: two requests that race cannot
+both win.
 
 **Checks** (`TransactionChecks`) ask the producers of half messages that stay undecided, and give up in the end. One
 task of the ready leader does it for all of them, and visits only those that are due (`check_schedule.py`).
