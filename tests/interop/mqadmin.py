@@ -15,7 +15,7 @@ __all__ = ["COMMANDS", "DIFFERS", "REFUSED", "TOOL_ONLY", "WORKS", "Command"]
 WORKS = "works"
 DIFFERS = "differs"
 REFUSED = "refused"
-TOOL_ONLY = "asks no server"
+TOOL_ONLY = "offline"
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Command:
 
 
 _NO_CONTROLLER = "there is no controller: each Raft group elects its leader (`run3.sh status`, `haStatus`)"
-_NO_SECRET = "no answer holds a password"
+_NO_SECRET = "responses never contain passwords"
 _COLD = "there is no page cache to protect from cold reads"
 _CONTAINER = "containers are not supported; `trimq admin group` has `create` and `remove-replica`"
 
@@ -112,13 +112,13 @@ COMMANDS: tuple[Command, ...] = (
         "updateBrokerConfig -b {b} -k fileReservedTime -v 48",
         r"update broker config success",
         DIFFERS,
-        "five keys, of the whole replica group, from the broker's machine only",
+        "changes one of five keys, for the whole replica group",
     ),
     Command(
         "updateBrokerConfig -b {b} -k storePathRootDir -v /tmp/x",
         r"storePathRootDir cannot be changed",
         REFUSED,
-        "never path- or host-like keys",
+        "other keys, such as paths and addresses, cannot be changed",
     ),
     Command("haStatus -b {b}", r"#InSyncSlaveNum\s+2", only="client5"),
     Command("getBrokerEpoch -b broker-a", r"epoch|Epoch", DIFFERS, "epochs are Raft terms", only="client5"),
@@ -134,7 +134,7 @@ COMMANDS: tuple[Command, ...] = (
         "exportPopRecord -b {b} -d true",
         r"nothing is to be exported",
         REFUSED,
-        "what is popped is in the log: there are no records of it to roll back",
+        "pop state is in the log, so there are no records to roll back",
         only="client5",
     ),
     Command("startMonitoring", r"", endless=True),
@@ -142,7 +142,7 @@ COMMANDS: tuple[Command, ...] = (
         "resetMasterFlushOffset -b {b} -o 0",
         r"not supported: the flush position is not set by request",
         REFUSED,
-        "replicas find their common end by comparing terms",
+        "replicas find where their logs diverge by comparing terms",
         only="client5",
     ),
     Command(
@@ -169,7 +169,7 @@ COMMANDS: tuple[Command, ...] = (
         "updateNamesrvConfig -k orderMessageEnable -v true",
         r"changed in its file, followed by a restart",
         REFUSED,
-        "such requests were a way to execute code; the file and a restart",
+        "such requests have allowed remote code execution in RocketMQ; edit the file and restart",
     ),
     # controller, accounts, RocksDB
     Command("getControllerMetaData -a {b}", r"there is no controller", REFUSED, _NO_CONTROLLER, only="client5"),
@@ -260,7 +260,7 @@ COMMANDS: tuple[Command, ...] = (
         "updateGlobalWhiteAddr -b {b} -g 127.0.0.1",
         r"no address is let in",
         REFUSED,
-        "nobody is let in without a secret",
+        "every client needs a secret",
         only="client4",
     ),
     Command(

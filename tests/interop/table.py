@@ -1,10 +1,9 @@
-"""One row per thing that a foreign client did against us: what the compatibility table is made of.
+"""Results of the interop tests, one row for each feature of each client, and the table of `docs/compatibility.md`.
 
-Every interop test calls `record` with what it measured, also when it measured something poor, and before it asserts.
-Rows are kept in a file beside the clients' environments, one JSON object a line; the last row of a (client, version,
-feature) counts, so a suite that runs in several sittings still makes one table. `python -m tests.interop.table` prints
-it as Markdown, and with `--publish` enters it in `docs/compatibility.md`, as the suite does at its end; nobody writes
-it by hand. Rows that were not run again stay.
+Every interop test calls `record` before it asserts, so failures are recorded too. Rows are JSON lines in a file next to
+the clients' environments, and the last row for a (client, version, feature) wins. `python -m tests.interop.table`
+prints them as Markdown. With `--publish`, and at the end of the suite, they are merged into `results.jsonl`, which
+keeps the rows that were not run again, and summarised in the manual.
 """
 
 from __future__ import annotations
@@ -24,7 +23,6 @@ __all__ = [
     "Row",
     "clear",
     "markdown",
-    "parse",
     "publish",
     "read",
     "record",
@@ -35,6 +33,7 @@ __all__ = [
 
 ROOT = Path(__file__).resolve().parents[2]
 DOCUMENT = ROOT / "docs" / "compatibility.md"
+RESULTS = Path(__file__).with_name("results.jsonl")
 BEGIN, END = "<!-- compatibility: written by tests/run.sh --interop -->", "<!-- compatibility ends -->"
 
 PASSED = "passed"
@@ -74,13 +73,17 @@ recorded: list[Row] = []
 """By this process."""
 
 
+def _line(row: Row) -> str:
+    return json.dumps(asdict(row)) + "\n"
+
+
 def record(row: Row) -> Row:
     """Keep a row and print it; returns it, for the assertions that follow."""
     recorded.append(row)
     TABLE.parent.mkdir(parents=True, exist_ok=True)
     # One write of one line: suites that run at the same time do not mix theirs.
     with TABLE.open("a", encoding="utf-8") as file:
-        file.write(json.dumps(asdict(row)) + "\n")
+        file.write(_line(row))
     sys.stdout.write("\n" + " ".join(f"{key}={value}" for key, value in asdict(row).items() if value not in (None, "")))
     return row
 
@@ -89,7 +92,11 @@ def read(path: Path | None = None) -> list[Row]:
     """The newest row of each (client, version, feature), sorted."""
     path = path or TABLE
     lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
-    newest = {(row.client, row.version, row.feature): row for row in (Row(**json.loads(line)) for line in lines)}
+    return _newest(Row(**json.loads(line)) for line in lines)
+
+
+def _newest(rows: Iterable[Row]) -> list[Row]:
+    newest = {(row.client, row.version, row.feature): row for row in rows}
     return [newest[key] for key in sorted(newest)]
 
 
@@ -134,47 +141,20 @@ def summary(rows: Iterable[Row]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def parse(text: str) -> list[Row]:
-    """The rows of a table as `markdown` writes it, wherever it stands in a text."""
-    rows: list[Row] = []
-    _, _, table = text.partition(_HEAD[1] + "\n")
-    for line in table.splitlines():
-        if not line.startswith("| "):
-            break
-        cells = [cell.replace("\0", "|").strip() for cell in line.replace("\\|", "\0").split("|")[1:-1]]
-        client = cells[0] or rows[-1].client
-        counts = [int(cell.replace(",", "")) if cell else None for cell in cells[4:9]]
-        rows.append(
-            Row(
-                client=client,
-                version=cells[1] if cells[0] else rows[-1].version,
-                feature=cells[2],
-                result=cells[3],
-                messages=counts[0],
-                kills=counts[1],
-                lost=counts[2],
-                twice=counts[3],
-                errors=counts[4],
-                note=cells[9],
-            )
-        )
-    return rows
-
-
-def publish(rows: Iterable[Row], document: Path = DOCUMENT) -> None:
-    """Enter rows in the document, between the markers; rows there that these do not replace stay."""
-    text = document.read_text(encoding="utf-8")
-    merged = {(row.client, row.version, row.feature): row for row in (*parse(text), *rows)}
-    head, begin, rest = text.partition(BEGIN)
+def publish(rows: Iterable[Row], document: Path = DOCUMENT, results: Path = RESULTS) -> None:
+    """Merge rows into `results`, and write the summary of all results between the document's markers."""
+    head, begin, rest = document.read_text(encoding="utf-8").partition(BEGIN)
     _, end, tail = rest.partition(END)
     if not begin or not end:
         raise ValueError(f"{document} has no markers for the table")
-    document.write_text(f"{head}{section([merged[key] for key in sorted(merged)])}{tail}", encoding="utf-8")
+    merged = _newest((*read(results), *rows))
+    results.write_text("".join(map(_line, merged)), encoding="utf-8")
+    document.write_text(f"{head}{section(merged)}{tail}", encoding="utf-8")
 
 
 def section(rows: Sequence[Row]) -> str:
-    """What stands between the markers, and the markers."""
-    return f"{BEGIN}\n\n{summary(rows)}\n## Row by row\n\n{markdown(rows)}\n{END}"
+    """The summary with its markers."""
+    return f"{BEGIN}\n\n{summary(rows)}\n{END}"
 
 
 if __name__ == "__main__":

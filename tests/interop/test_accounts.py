@@ -242,7 +242,7 @@ def test_ours_logs_in(how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     lost, twice = len(wanted - (there.bodies & read)), there.twice_in_one_group + there.twice_elsewhere
     record(
         Row(
-            client="trimq (ours)",
+            client="trimq (Python)",
             version=version("trimq"),
             feature=f"send + subscribe{how}",
             result=FAILED if lost or twice else PASSED,

@@ -26,7 +26,7 @@ from trimq import Message, Received, Sql, Start, Tag
 from trimq.client.model import EVERYTHING
 from trimq.errors import BadRequest, SendUnknown, TrimqError
 
-CLIENT = "ours, at Apache RocketMQ"
+CLIENT = "trimq (Python), against Apache RocketMQ"
 DOWN_S = 2.0
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 

@@ -20,7 +20,7 @@ from tests.support.ports import free_port
 from trimq.testing.local_cluster import LocalCluster
 
 ROOT = Path(__file__).resolve().parents[2]
-CLIENT = "trimq.js (ours, in Chromium)"
+CLIENT = "trimq.js (Chromium)"
 MESSAGES = 10_000
 KILLS = 3
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1260)]

@@ -1,6 +1,6 @@
 """mqadmin of RocketMQ 4.9 and 5.x, unchanged: every command, one after the other, at a cluster in which a leader dies.
 
-Writes the table of `docs/mqadmin.md` between its markers: what is in it is what this test saw.
+`docs/mqadmin.md` is generated from the same list of commands and expected results.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -25,8 +24,6 @@ from trimq.testing.status import query
 from trimq.wire.codes import RequestCode
 from trimq.wire.command import Command as TrimqCommand
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "mqadmin.md"
-BEGIN, END = "<!-- the table of {} begins -->", "<!-- the table of {} ends -->"
 ENDLESS_MS = 6_000
 COUNT = 40
 USER, SECRET = "rootroot", "s3cret-of-root"
@@ -63,7 +60,6 @@ def test_every_command_gives_a_right_or_a_clear_answer(
             + (", ".join(line.split()[0] for line, _ in wrong) or "none"),
         )
     )
-    _write(version, [(command, right) for command, _, right in seen])
     declared = "".join(f"=== {'' if right else 'WRONG '}{command.line}\n{output}\n" for command, output, right in seen)
     (STAMP.parent / f"mqadmin-{version}.txt").write_text(declared)
     for line, output in wrong:
@@ -172,25 +168,3 @@ def _leader(cluster: LocalCluster, group: str) -> str:
         if leader is not None:
             return cluster.client_address(leader, group)
     raise AssertionError(f"{group} has no leader")
-
-
-def _write(version: str, seen: list[tuple[Command, bool]]) -> None:
-    """Put what was seen between the markers of the document."""
-    rows: dict[str, tuple[list[str], bool, list[str]]] = {}
-    for command, right in seen:
-        results, all_right, whys = rows.get(command.name, ([], True, []))
-        rows[command.name] = (
-            list(dict.fromkeys([*results, command.result])),
-            all_right and right,
-            list(dict.fromkeys([*whys, *([command.why] if command.why else [])])),
-        )
-    lines = ["| command | answer | |", "|---|---|---|"]
-    for name, (results, right, whys) in rows.items():
-        response = ", ".join(results) if right else "**wrong**"
-        lines.append(f"| `{name}` | {response} | {'; '.join(whys)} |")
-    begin, end = BEGIN.format(version), END.format(version)
-    text: Any = DOCUMENT.read_text(encoding="utf-8")
-    head, _, rest = text.partition(begin)
-    _, _, tail = rest.partition(end)
-    assert tail, f"{DOCUMENT} has no markers for {version}"
-    DOCUMENT.write_text(head + begin + "\n\n" + "\n".join(lines) + "\n\n" + end + tail, encoding="utf-8")

@@ -132,7 +132,7 @@ def test_four_kinds_of_clients_share_one_group(tmp_path: Path) -> None:
     declared = ", ".join(f"{kind} {len(bodies):,}" for kind, (_, bodies) in shares.items())
     record(
         Row(
-            client="four kinds in one group",
+            client="Go, gRPC, WebSocket and trimq clients in one consumer group",
             version="",
             feature="remoting (Go), gRPC (Java), WebSocket, ours; leader kills",
             result=FAILED if unseen else PASSED,

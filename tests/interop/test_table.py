@@ -23,17 +23,18 @@ def test_the_newest_row_of_a_feature_counts(tmp_path: Path, monkeypatch: pytest.
     assert table.read() == []
 
 
-def test_what_is_published_can_be_read_again_and_only_what_ran_again_is_replaced(tmp_path: Path) -> None:
-    document = tmp_path / "compatibility.md"
+def test_publishing_replaces_only_the_rows_that_ran_again(tmp_path: Path) -> None:
+    document, results = tmp_path / "compatibility.md", tmp_path / "results.jsonl"
     document.write_text(f"before\n\n{table.BEGIN}\n{table.END}\n\nafter\n")
     go = Row(client="go", version="2", feature="a|b", result=FAILED, messages=10_000, lost=1, note="x | y")
     push = Row(client="go", version="2", feature="push", result=PASSED, messages=5, kills=2, errors=0)
     lua = Row(client="lua", version="1", feature="send", result=NOT_TO_BE_HAD, note="no registry has it")
-    table.publish([go, push, lua], document)
-    assert table.parse(document.read_text()) == [go, push, lua]
+    table.publish([go, push, lua], document, results)
+    assert table.read(results) == [go, push, lua]
     healed = Row(client="go", version="2", feature="a|b", result=PASSED, messages=10_000, lost=0)
-    table.publish([healed], document)
-    assert table.parse(document.read_text()) == [healed, push, lua]
+    table.publish([healed], document, results)
+    assert table.read(results) == [healed, push, lua]
+    assert "| go | 2 | 2 of 2 | 10,005 | 2 | 0 |" in document.read_text()
     assert document.read_text().startswith("before\n\n")
     assert document.read_text().endswith("\n\nafter\n")
 
@@ -42,16 +43,13 @@ def test_a_document_without_markers_is_left_alone(tmp_path: Path) -> None:
     document = tmp_path / "compatibility.md"
     document.write_text("by hand\n")
     with pytest.raises(ValueError, match="has no markers"):
-        table.publish([], document)
+        table.publish([], document, tmp_path / "results.jsonl")
     assert document.read_text() == "by hand\n"
 
 
 def test_the_document_is_as_the_suite_writes_it() -> None:
     """A line that was changed by hand shows here."""
-    text = table.DOCUMENT.read_text(encoding="utf-8")
-    rows = table.parse(text)
-    assert rows == sorted(rows, key=lambda row: (row.client, row.version, row.feature))
-    assert table.section(rows) in text
+    assert table.section(table.read(table.RESULTS)) in table.DOCUMENT.read_text(encoding="utf-8")
 
 
 def test_the_summary_has_a_line_for_each_version_and_none_for_what_could_not_be_had() -> None:
