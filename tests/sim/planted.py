@@ -1,6 +1,6 @@
 """Bugs planted into the running system, which the simulation has to find, each within 500 seeds.
 
-From raft.md's list of what others got wrong, and from faults that tests of brokers must catch. Three kinds: a core that
+They are known bugs of other Raft implementations, and faults that tests of brokers must catch. Three kinds: a core that
 decides wrongly (`core_type`, shared with the tests of the core), a world that lies (`prepare`), and product code with a
 mistake in it (`patch`): driver, store, dispatch, intake, client. Each comes with the faults that give it a chance; the
 load, the clocks and everything else are drawn as in any run.

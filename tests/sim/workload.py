@@ -282,7 +282,7 @@ class Workload:
     # -- the end --------------------------------------------------------------------------------------------------
 
     async def send_fresh(self, bar_s: float) -> bool:
-        """One new message to each group: acknowledged within the bar?"""
+        """Send one new message to each group, and return whether each was acknowledged within `bar_s` seconds."""
         for number, group in enumerate(self.world.groups):
             own = [queue for queue in self.queues if queue.group == group]
             async with self._clients[1].producer(f"sim-fresh-{group}") as producer:
