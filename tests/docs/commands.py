@@ -23,10 +23,9 @@ HEAD = """\
 
 <!-- written by `python -m tests.docs.commands` -->
 
-What stands in brackets may be left out, what ends in `...` given several times; `--help` behind a command tells more.
-Commands that talk to a cluster take `-n HOST:PORT` (default: `NAMESRV_ADDR`, else `127.0.0.1:9876`), most
-also `--json`. They end with status 0, with 1 when something failed or was refused, with 2 for wrong usage, with 130
-after Ctrl-C.
+Arguments in brackets are optional, and those that end in `...` can be repeated. Use `--help` for details.
+Commands that connect to a cluster take `-n HOST:PORT` (default: `NAMESRV_ADDR`, or else `127.0.0.1:9876`), and most
+take `--json`. The exit status is 0 on success, 1 on failure, 2 for incorrect usage, and 130 after Ctrl-C.
 
 ## Servers
 

@@ -33,166 +33,163 @@ HEAD = """\
 
 <!-- written by `python -m tests.docs.configuration` -->
 
-A broker reads one file per replica (`trimq-broker -c FILE`, several for several groups), a name server at most one
-(`trimq-namesrv -c FILE`): lines of `key=value` as RocketMQ's, or TOML when the name ends in `.toml`. Complete files are in
-`deploy/conf`. The letter case of keys does not count, and numbers may name their unit: `48h`, `64MiB`, `75%`.
+A broker reads one file per replica (`trimq-broker -c FILE`), and a name server at most one (`trimq-namesrv -c FILE`). A file has
+`key=value` lines as in RocketMQ, or TOML if its name ends in `.toml`. `deploy/conf` has complete examples. Keys are
+case-insensitive, and numbers may have a unit: `48h`, `64MiB`, `75%`. A `#` after a value starts a comment, except in a password.
 
-A value that cannot be used stops the start, with key, value and what is allowed. A key that nobody knows is ignored and
-reported once, with the one that was probably meant. A key about access control or TLS that would have no effect stops the
-start. A `#` after a value begins a comment, except in a password.
+An invalid value prevents startup, and the error lists the allowed values. An unknown key is ignored, and logged once with the
+closest known key. A key for access control or TLS that would have no effect prevents startup.
 
-A changed file counts after a restart. The last column has the exceptions:
+Changes take effect after a restart, except as marked in the last column:
 
-- *running*: `mqadmin updateBrokerConfig` changes it for the whole replica group at once, and goes before the file;
-- *formed*: it counts when the replica group is formed, and must not change after.
+- *running*: `mqadmin updateBrokerConfig` changes it immediately for the whole replica group, and overrides the file;
+- *formed*: it applies when the replica group forms, and must not change afterwards.
 """
+
+EFFECTIVE_DEFAULTS = {"brokerName": "the host name"}
+EFFECTIVE_VALUES = {"maxMessageSize": "1 to 4MiB"}
+"""Where the broker's behaviour differs from the field's default, or from the range that its parser accepts."""
 
 FORMED = {"mappedFileSizeCommitLog", "timerRollSeconds", "dLegerPeers"}
 
 BROKER: Mapping[str, Mapping[str, str]] = {
     "Names and addresses": {
-        "brokerClusterName": "the cluster that this broker belongs to; also a topic of that name",
-        "brokerName": "the replica group. Without this line: the name of the host",
-        "brokerId": "master and slaves only: 0 is the master. Under Raft the ids follow from the voters",
-        "namesrvAddr": "name servers. Without this line: the environment's `NAMESRV_ADDR`; `-n` goes before both",
-        "fetchNamesrvAddrByAddressServer": "without `namesrvAddr`: read the name servers from a page, "
-        "`http://rmqAddressServerDomain:8080/rocketmq/nsaddr`",
-        "rmqAddressServerDomain": "where that page is",
+        "brokerClusterName": "the cluster's name; a topic of that name also exists",
+        "brokerName": "the replica group's name",
+        "brokerId": "master and slaves only: 0 is the master. With Raft, ids are derived from the voters",
+        "namesrvAddr": "the name servers. Defaults to the environment variable `NAMESRV_ADDR`; `-n` overrides both",
+        "fetchNamesrvAddrByAddressServer": "without `namesrvAddr`, fetch the name servers from `http://rmqAddressServerDomain:8080/rocketmq/nsaddr`",
+        "rmqAddressServerDomain": "the host in that URL",
         "rmqAddressServerSubGroup": "the last part of its path",
-        "listenPort": "clients connect here; other ports follow from it. 0 picks a free one",
+        "listenPort": "the client port, from which the other ports are derived. 0 picks a free one",
         "bindAddress": "the address to listen on",
-        "brokerIP1": "the address that clients are told: a host, or `host:port` where NAT maps the port. Without it: "
-        "the one by which this host reaches its name server",
-        "haListenPort": "master and slaves: where replicas reach this one; 0 is `listenPort` + 1",
-        "brokerIP2": "the address that other replicas are told. Without it: `brokerIP1`",
-        "metricsPort": "HTTP `/metrics` and `/health`; 0 is `listenPort` + 8, -1 none",
-        "webSocketEnable": "the WebSocket gateway on `listenPort` + 4",
-        "webSocketAllowedOrigins": "web pages that may connect to it, besides those that this address serves",
-        "vipChannelEnable": "listen on `listenPort` - 2 as well, for Java clients with their VIP channel on",
-        "registerNameServerPeriod": "how often the broker tells the name servers that it is there",
-        "regionId": "told to producers, who write it into traces",
+        "brokerIP1": "the address advertised to clients: a host, or `host:port` if NAT maps the port. Defaults to the local address from which this host reaches its name server",
+        "haListenPort": "master and slaves: the replication port; 0 means `listenPort` + 1",
+        "brokerIP2": "the address advertised to other replicas. Defaults to `brokerIP1`",
+        "metricsPort": "the port for HTTP `/metrics` and `/health`; 0 means `listenPort` + 8, and -1 disables it",
+        "webSocketEnable": "serve the WebSocket gateway on `listenPort` + 4",
+        "webSocketAllowedOrigins": "origins that may connect to the gateway, besides its own address",
+        "vipChannelEnable": "also listen on `listenPort` - 2, for Java clients that use the VIP channel",
+        "registerNameServerPeriod": "the interval between registrations with the name servers",
+        "regionId": "returned to producers, which write it into traces",
     },
     "Replication": {
-        "replicationStrategy": "`auto` follows the next two keys; `local` is a Raft group of this replica alone. "
-        "Later changes: [operations](operations.md)",
-        "enableDLegerCommitLog": "true: the group replicates through Raft, and fails over by itself",
-        "brokerRole": "without Raft: master that waits for slaves (SYNC_MASTER) or not (ASYNC_MASTER), or slave",
-        "flushDiskType": "without Raft, and for a replica alone: whether an acknowledgement waits for the disk. Raft always does",
-        "dLegerPeers": "the voters and where they listen for each other; once the group is formed its log says who belongs to it",
-        "dLegerSelfId": "which of them this one is",
-        "dLegerGroup": "RocketMQ wants it; here it can only repeat `brokerName`",
-        "preferredLeaderId": "leadership is handed to this replica whenever it has caught up",
-        "raftHeartbeatMs": "how often a leader reports; equal in all files of a process",
-        "raftElectionMs": "silence after which the others elect a new leader; at least four heartbeats. "
-        "Raise it on machines that stall",
-        "raftUnsafeAsyncFlush": "acknowledge before the disk has it: a power cut then loses acknowledged messages. "
-        "For comparisons only",
-        "inSyncReplicas": "SYNC_MASTER: replicas, the master included, that hold a message before it is acknowledged",
-        "minInSyncReplicas": "with fewer in sync, sends are refused",
-        "enableAutoInSyncReplicas": "lower `inSyncReplicas` to the replicas that are in sync, down to `minInSyncReplicas`",
-        "slaveTimeout": "how long a send waits for the slaves (answer FLUSH_SLAVE_TIMEOUT)",
-        "syncFlushTimeout": "how long it waits for the disk (answer FLUSH_DISK_TIMEOUT)",
-        "haMaxGapNotInSync": "a slave that lacks more than this is not in sync",
-        "slaveReadEnable": "send consumers that are far behind to a replica that does not lead",
-        "accessMessageInMemoryMaxRatio": "far behind: by more than this share of the machine's memory",
+        "replicationStrategy": "`auto` follows the next two keys; `local` is a Raft group with only this replica. To change it later, see [replication](replication.md)",
+        "enableDLegerCommitLog": "replicate through Raft, with automatic failover",
+        "brokerRole": "without Raft: a master that waits for its slaves (SYNC_MASTER), one that does not (ASYNC_MASTER), or a slave",
+        "flushDiskType": "without Raft, and for a single replica: whether an acknowledgement waits for fsync. With Raft it always does",
+        "dLegerPeers": "the initial voters and their replication addresses. Once the group has formed, its log holds the membership",
+        "dLegerSelfId": "this replica's id in `dLegerPeers`",
+        "dLegerGroup": "accepted for compatibility with RocketMQ; must equal `brokerName`",
+        "preferredLeaderId": "leadership is transferred to this replica whenever it has caught up",
+        "raftHeartbeatMs": "the leader's heartbeat interval; must be the same in all files of a process",
+        "raftElectionMs": "the election timeout; at least four heartbeats. Raise it on machines that stall",
+        "raftUnsafeAsyncFlush": "acknowledge before fsync, so a power loss can lose acknowledged messages. For benchmarks only",
+        "inSyncReplicas": "SYNC_MASTER: how many replicas, including the master, must have a message before it is acknowledged",
+        "minInSyncReplicas": "reject sends when fewer replicas are in sync",
+        "enableAutoInSyncReplicas": "lower `inSyncReplicas` to the number of replicas in sync, but not below `minInSyncReplicas`",
+        "slaveTimeout": "how long a send waits for the slaves before it returns FLUSH_SLAVE_TIMEOUT",
+        "syncFlushTimeout": "how long a send waits for fsync before it returns FLUSH_DISK_TIMEOUT",
+        "haMaxGapNotInSync": "a slave that lags by more than this is not in sync",
+        "slaveReadEnable": "redirect lagging consumers to a follower",
+        "accessMessageInMemoryMaxRatio": "the lag at which a consumer is redirected, as a share of the machine's memory",
     },
     "Store": {
-        "storePathRootDir": "the folder of this replica; `~` and variables are replaced. Held alone",
-        "mappedFileSizeCommitLog": "size of a segment, the unit in which old messages are deleted; a multiple of 4096",
-        "fileReservedTime": "how long messages are kept, at least",
-        "fileReservedSeconds": "above 0: in place of `fileReservedTime`, and deleted at any hour",
-        "deleteWhen": "hours of the day in which expired segments are deleted",
-        "diskMaxUsedSpaceRatio": "a disk fuller than this deletes expired segments at any hour",
-        "diskSpaceCleanForciblyRatio": "a disk fuller than this deletes the oldest segments, expired or not",
-        "diskReserveBytes": "room that producers may not fill, 5 % of the disk at most; 0: none",
-        "cleanFileForciblyEnable": "false: never delete what has not expired",
-        "tierLocation": "where old segments [move to](tiering.md); empty: they stay",
-        "tierLocalBytes": "with a tier: what log and indexes keep on the local disk",
-        "tierCredentials": "the account of the tier's bucket",
-        "tierRegion": "the region that requests to the bucket are signed for",
+        "storePathRootDir": "this replica's data directory, which no other broker may use; `~` and variables are expanded",
+        "mappedFileSizeCommitLog": "the segment size, which is the unit of deletion; a multiple of 4096",
+        "fileReservedTime": "the [retention](retention.md) time",
+        "fileReservedSeconds": "if above 0, overrides `fileReservedTime` and deletes at any hour",
+        "deleteWhen": "the hours of the day in which expired segments are deleted",
+        "diskMaxUsedSpaceRatio": "above this disk usage, delete expired segments at any hour",
+        "diskSpaceCleanForciblyRatio": "above this disk usage, delete the oldest segments even if they have not expired",
+        "diskReserveBytes": "free space that producers may not use, at most 5 % of the disk; 0 disables it",
+        "cleanFileForciblyEnable": "if false, never delete segments that have not expired",
+        "tierLocation": "the directory or bucket for [tiered storage](tiering.md); empty disables it",
+        "tierLocalBytes": "with a tier: the size of the log and indexes kept on local disk",
+        "tierCredentials": "the credentials for the bucket",
+        "tierRegion": "the region used to sign requests to the bucket",
     },
     "Topics and consumer groups": {
-        "autoCreateTopicEnable": "the first message to an unknown topic creates it",
+        "autoCreateTopicEnable": "a send to an unknown topic creates it",
         "autoCreateSubscriptionGroup": "the first member of an unknown consumer group creates it",
-        "defaultTopicQueueNums": "most queues that such a topic gets in this replica group; clients may ask for fewer",
-        "clusterTopicEnable": "the topic named as the cluster may be used",
-        "brokerTopicEnable": "the topic named as the replica group may be used",
-        "brokerPermission": "4 takes no messages and lets consumers finish: before a group is given up",
-        "adminAllowFrom": "who, besides tools on this machine, may change configuration or destroy data by request",
-        "strictSubscription": "refuse a consumer that subscribes differently from its group, or whose client id is in use",
-        "enablePropertyFilter": "take SQL92 subscriptions",
-        "extensions": "installed [extensions](extensions.md) to turn on, in the order in which they are asked",
-        "notifyConsumerIdsChangedEnable": "tell members when others come or go; without it they find out by asking",
-        "useServerSideResetOffset": "false: a reset of offsets is sent to each member, and refused when there is none",
-        "storeReplyMessageEnable": "store replies too, after they were handed to the client that waits",
+        "defaultTopicQueueNums": "the maximum number of queues that such a topic gets in this replica group; clients may request fewer",
+        "clusterTopicEnable": "allow the topic named after the cluster",
+        "brokerTopicEnable": "allow the topic named after the replica group",
+        "brokerPermission": "4 makes the replica group read-only, so consumers can finish before it is removed",
+        "adminAllowFrom": "addresses, besides this machine, that may [administer](security.md#administration-without-accounts) the broker",
+        "strictSubscription": "reject a consumer that subscribes differently from its group, or whose client id is in use",
+        "enablePropertyFilter": "accept SQL92 filters",
+        "extensions": "the installed [extensions](extensions.md) to enable, in the order in which they are called",
+        "notifyConsumerIdsChangedEnable": "notify consumers when members join or leave; otherwise they find out by polling",
+        "useServerSideResetOffset": "if false, an offset reset is sent to each member, and fails if there is none",
+        "storeReplyMessageEnable": "also store replies, after passing them to the requester",
         "traceTopicEnable": "create the topic that clients write traces to",
-        "msgTraceTopicName": "its name",
-        "traceOn": "false: tell clients to write no traces",
+        "msgTraceTopicName": "the name of the trace topic",
+        "traceOn": "if false, instruct clients not to write traces",
     },
     "Accounts": {
-        "aclEnable": "serve nobody without an account, from the first start on. Without it that begins with the first account: [security](security.md)",
-        "authenticationEnabled": "the same",
-        "authorizationEnabled": "the same",
-        "initAuthenticationUser": "an admin who is made unless he exists: the first account, or a way back in",
-        "innerClientAuthenticationCredentials": "the account with which this broker asks others, made likewise; also the key that it proves to its [peers](security.md#authentication-between-brokers). The same in all files",
-        "peerAuthenticationRequired": "turn peers away that have no such line, or another one",
-        "aclFile": "a `plain_acl.yml` whose accounts are taken over while there are none, or a folder: its `plain_acl.yml` and what is below `acl`; without this line `conf` of `ROCKETMQ_HOME`, or the folder of this file",
+        "aclEnable": "require [authentication](security.md) from the first start. Otherwise it is required once an account exists",
+        "authenticationEnabled": "same as `aclEnable`",
+        "authorizationEnabled": "same as `aclEnable`",
+        "initAuthenticationUser": "an admin account that is created if it does not exist: the first account, or a way to regain access",
+        "innerClientAuthenticationCredentials": "the account for this broker's own requests, created in the same way. It also authenticates [peers](security.md#authentication-between-brokers), and must be the same in all files",
+        "peerAuthenticationRequired": "reject peers that lack these credentials",
+        "aclFile": "a `plain_acl.yml` to import while there are no accounts, or a directory with that file and `acl`. Defaults to `conf` in `ROCKETMQ_HOME`, or the directory of this file",
     },
     "TLS": {
-        "tls.server.mode": "what clients may speak, where there is a certificate: permissive takes TLS and plain text on one port",
-        "tls.server.certPath": "the server's certificate in PEM, and those between it and the authority. Read again when it changes",
-        "tls.server.keyPath": "its key in PEM",
+        "tls.server.mode": "with a certificate: `permissive` accepts TLS and plain text on one port, and `enforcing` only TLS",
+        "tls.server.certPath": "the server's certificate and intermediate certificates, in PEM; reloaded when the file changes",
+        "tls.server.keyPath": "its private key, in PEM",
         "tls.server.keyPassword": "the key's password",
-        "tls.server.trustCertPath": "clients have to show a certificate of this authority",
-        "tls.client.trustCertPath": "the broker itself speaks TLS to name servers and brokers, and checks them against this authority. With a certificate of its own: to the other replicas, too",
+        "tls.server.trustCertPath": "require client certificates from this CA (mutual TLS)",
+        "tls.client.trustCertPath": "use TLS for the broker's own connections to name servers and brokers, and verify them with this CA. If the broker has a certificate, also between replicas",
     },
     "Delays and transactions": {
-        "messageDelayLevel": "the pauses behind delay levels and retries; level 1 is the first. Equal on all replicas",
-        "timerWheelEnable": "take messages with a time of their own (`delay`, `at`)",
-        "timerMaxDelaySec": "the furthest such time",
-        "timerRollSeconds": "a message that waits longer is written anew this often, so that old segments can go. Equal on all replicas",
-        "recallMessageEnable": "such a message may be cancelled",
-        "rejectTransactionMessage": "take no transactions",
-        "transactionTimeOut": "age at which a producer is first asked what became of its transaction",
-        "transactionCheckInterval": "pause before it is asked again",
-        "transactionCheckMax": "questions without a decision, then the message is given up",
-        "duplicateWindowSeconds": "how long a repeated send by another client is recognised by its message id; 0 never",
+        "messageDelayLevel": "the delays for delay levels and retries, starting at level 1; must be the same on all replicas",
+        "timerWheelEnable": "accept messages with an arbitrary delivery time (`delay`, `at`)",
+        "timerMaxDelaySec": "the longest such delay",
+        "timerRollSeconds": "a message that waits longer is rewritten at this interval, so that old segments can be deleted; must be the same on all replicas",
+        "recallMessageEnable": "allow cancelling such a message",
+        "rejectTransactionMessage": "reject transactional messages",
+        "transactionTimeOut": "the age at which an open transaction is first checked with a producer",
+        "transactionCheckInterval": "the interval between further checks",
+        "transactionCheckMax": "the number of checks without a decision after which the transaction is abandoned",
+        "duplicateWindowSeconds": "the window for [deduplication](guarantees.md#deduplication) by message id, used for RocketMQ's clients; 0 disables it",
     },
     "Limits": {
-        "maxMessageSize": "larger messages are refused; 4 MiB is the most",
+        "maxMessageSize": "larger messages are rejected. A value above 4 MiB is lowered to that, with a notice in the log",
         "maxFrameSize": "a connection that sends a larger request is closed",
-        "maxConnectionsPerAddress": "further ones are refused. 0: half of [all](limits.md) that the broker takes",
-        "longPollingEnable": "hold a read of an empty queue until something comes, or the client's time is up",
-        "shortPollingTimeMills": "how long it is held otherwise",
-        "maxTransferCountOnMessageInMemory": "most messages in one answer",
-        "maxTransferBytesOnMessageInMemory": "most bytes in one answer",
-        "maxTransferCountOnMessageInDisk": "the same, for messages that have to be read from the disk",
-        "maxTransferBytesOnMessageInDisk": "the same, for messages that have to be read from the disk",
-        "sendThreadPoolQueueCapacity": "slow requests that may wait in line; more are answered SYSTEM_BUSY",
-        "pullThreadPoolQueueCapacity": "reads of empty queues that are held at once",
+        "maxConnectionsPerAddress": "further connections are rejected. 0 means half of the [broker's limit](limits.md)",
+        "longPollingEnable": "long polling: hold a read of an empty queue until a message arrives, or the client's timeout expires",
+        "shortPollingTimeMills": "how long such a read is held without long polling",
+        "maxTransferCountOnMessageInMemory": "the maximum number of messages in one response",
+        "maxTransferBytesOnMessageInMemory": "the maximum number of bytes in one response",
+        "maxTransferCountOnMessageInDisk": "the maximum number of messages when they are read from disk",
+        "maxTransferBytesOnMessageInDisk": "the maximum number of bytes when messages are read from disk",
+        "sendThreadPoolQueueCapacity": "how many slow requests may be queued; further ones get SYSTEM_BUSY",
+        "pullThreadPoolQueueCapacity": "how many reads may wait in long polling",
     },
 }
 
 NAMESRV: Mapping[str, str] = {
-    "listenPort": "clients and brokers connect here; `-p` goes before it. 0 picks a free one",
+    "listenPort": "the port for clients and brokers; `-p` overrides it. 0 picks a free one",
     "bindAddress": "the address to listen on",
-    "kvConfigPath": "the file of key-value settings, the only thing that a name server keeps",
-    "scanNotActiveBrokerInterval": "pause between two looks for brokers that fell silent",
-    "deleteTopicWithBrokerRegistration": "take every broker's list of topics as complete, so that a topic that is "
-    "missing from it is gone. trimq's brokers say so themselves",
-    "orderMessageEnable": "routes carry `orderTopicConf` from the key-value settings",
-    "returnOrderTopicConfigToBroker": "brokers get it with the answer to their registration",
-    "enableAllTopicList": "answer requests for the list of all topics",
-    "enableTopicList": "answer requests for the topics of a cluster or a unit, and for system topics",
-    "adminAllowFrom": "who, besides tools on this machine, may change what clients are told",
+    "kvConfigPath": "the file of key-value settings, which is all that a name server stores",
+    "scanNotActiveBrokerInterval": "the interval between checks for unresponsive brokers",
+    "deleteTopicWithBrokerRegistration": "treat every broker's topic list as complete, and delete topics missing from it. trimq's brokers request this themselves",
+    "orderMessageEnable": "include `orderTopicConf` from the key-value settings in routes",
+    "returnOrderTopicConfigToBroker": "also return it to brokers when they register",
+    "enableAllTopicList": "serve requests for the list of all topics",
+    "enableTopicList": "serve requests for the topics of a cluster or a unit, and for system topics",
+    "adminAllowFrom": "addresses, besides this machine, that may [administer](security.md#administration-without-accounts) the name server",
     "addressesByNetwork": "`REGISTERED=TOLD@NETWORK`: [the address of a broker](operations.md#addresses) for clients of that network",
-    "webSocketEnable": "the WebSocket gateway on `listenPort` + 4",
-    "webSocketAllowedOrigins": "web pages that may connect to it, besides those that this address serves",
-    "innerClientAuthenticationCredentials": "brokers have to sign with this account, or they are not registered; in their files it is the same line",
-    "tls.server.mode": "what clients may speak, where there is a certificate",
-    "tls.server.certPath": "as a broker's",
-    "tls.server.keyPath": "likewise, without a password",
-    "tls.server.trustCertPath": "clients have to show a certificate of this authority",
+    "webSocketEnable": "serve the WebSocket gateway on `listenPort` + 4",
+    "webSocketAllowedOrigins": "origins that may connect to the gateway, besides its own address",
+    "innerClientAuthenticationCredentials": "register only brokers that sign with this account; the same value as in their files",
+    "tls.server.mode": "as for a broker",
+    "tls.server.certPath": "as for a broker",
+    "tls.server.keyPath": "as for a broker, but without a password",
+    "tls.server.trustCertPath": "require client certificates from this CA (mutual TLS)",
 }
 
 
@@ -271,7 +268,8 @@ def _table(effects: Mapping[str, str], keys: Mapping[str, Key], *, changes: bool
     for name, effect in effects.items():
         key = keys[name]
         older = f" (also `{'`, `'.join(key.older)}`)" if key.older else ""
-        cells = [f"`{name}`{older}", f"`{key.shown}`" if key.shown else "", key.values, effect]
+        default = EFFECTIVE_DEFAULTS.get(name, f"`{key.shown}`" if key.shown else "")
+        cells = [f"`{name}`{older}", default, EFFECTIVE_VALUES.get(name, key.values), effect]
         if changes:
             cells.append("running" if name in ALLOWED else "formed" if name in FORMED else "")
         yield "| " + " | ".join(cells) + " |"
@@ -288,13 +286,18 @@ def document() -> str:
     lines = [HEAD]
     for title, effects in BROKER.items():
         lines += [f"## {title}", "", *_table(effects, broker_keys(), changes=True), ""]
-    lines += ["## Name server", "", "Changed in its file, followed by a restart.", ""]
+    lines += ["## Name server", "", "Changes take effect after a restart.", ""]
     lines += [*_table(NAMESRV, namesrv_keys(), changes=False), ""]
-    lines += ["## RocketMQ keys that prevent startup", "", "A broker without them would break a promise.", ""]
-    lines += ["| key | value | why |", "|---|---|---|"]
+    lines += [
+        "## RocketMQ keys that prevent startup",
+        "",
+        "trimq does not support these settings, and ignoring them would be unsafe.",
+        "",
+    ]
+    lines += ["| key | value | reason |", "|---|---|---|"]
     lines += [f"| `{key}` | {', '.join(sorted(values)) or 'any'} | {why} |" for key, (values, why) in REFUSED.items()]
-    lines += ["", "## RocketMQ's keys without effect", "", "The log names those that are set.", ""]
-    lines += ["| because | keys |", "|---|---|"]
+    lines += ["", "## RocketMQ keys without effect", "", "The broker logs those that are set.", ""]
+    lines += ["| reason | keys |", "|---|---|"]
     idle: dict[str, list[str]] = {}
     for key, why in NO_EFFECT.items():
         idle.setdefault(why, []).append(f"`{key}`")
