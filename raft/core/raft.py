@@ -400,6 +400,8 @@ class RaftCore:
         """Connected (again): what was in flight is lost, go on from what is known."""
         self._advance(now_ms)
         self.gone.discard(node)
+        if self.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and self.id in self._votes and node not in self._votes:
+            self._request_votes()
         peer = self.peers.get(node)
         if peer is None:
             return
