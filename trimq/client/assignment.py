@@ -284,8 +284,9 @@ class Assignment:
 
         async def take_up(queue: Queue) -> None:
             async with limiter:
-                if await self._take_up(queue):
-                    taken.append(queue)
+                with anyio.move_on_after(self._instance.default_timeout):  # not a deadline around the whole consumer
+                    if await self._take_up(queue):
+                        taken.append(queue)
 
         async with anyio.create_task_group() as tasks:
             for queue in queues:

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+import anyio
+
 from trimq.client.connection import Instance
 from trimq.client.model import Queue
 from trimq.client.requests import BrokerApi
@@ -21,6 +23,9 @@ from trimq.message.names import retry_topic
 __all__ = ["AssignmentChange", "Shares", "allocate", "allocate_averagely"]
 
 log = library_log(__name__)
+
+MEMBERS_TIMEOUT_S = 5.0
+"""Longer than an election. A replica group that is gone delays the assignment of all topics by this much."""
 
 
 def allocate(strategy: AllocationStrategy, queues: Iterable[Queue], members: Iterable[str], me: str) -> Sequence[Queue]:
@@ -109,8 +114,10 @@ class Shares:
             )
 
     async def _request(self, group: str) -> list[str]:
+        members: list[str] = []
         try:
-            members = await self._api.members(self._group, group)
+            with anyio.move_on_after(MEMBERS_TIMEOUT_S):
+                members = await self._api.members(self._group, group)
         except TrimqError as error:
             log.info("consumer list not available", extra={"group": self._group, "error": error})
             return []
