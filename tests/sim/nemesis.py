@@ -29,6 +29,9 @@ LASTS_S = (0.2, 1.0, 3.0)
 REPLACED_WITHIN_S = 90.0
 """After healing."""
 
+OPERATOR_S = 20.0
+"""How long a group has to do without an operator."""
+
 
 class Nemesis:
     """Faults of one run. At most what the plan allows; everything is undone by `heal`."""
@@ -196,15 +199,30 @@ class Nemesis:
 
         async def rejoin() -> None:
             for group in self.world.groups:
-                await self._change(
-                    group, lambda: MembershipChange(kind=ChangeKind.REMOVE, node_id=node.name, maintenance=True)
-                )
+                async with trio.open_nursery() as operator:
+                    operator.start_soon(self._trust_intact_logs, node)
+                    await self._change(
+                        group, lambda: MembershipChange(kind=ChangeKind.REMOVE, node_id=node.name, maintenance=True)
+                    )
+                    operator.cancel_scope.cancel()
                 await self._change(group, partial(self._joining, node, group))
                 await self._change(group, lambda: MembershipChange(kind=ChangeKind.PROMOTE, node_id=node.name))
             self._reached["replaced"] += 1
             self._replacing = False
 
         self.world.nursery.start_soon(rejoin)
+
+    async def _trust_intact_logs(self, wiped: SimNode) -> None:
+        """A replica cannot tell a torn write from rot. Beside a wiped one it then waits for an operator, who can."""
+        while True:
+            await trio.sleep(OPERATOR_S)
+            for replica in [each for node in self.world.nodes if node is not wiped for each in node.replicas()]:
+                leaderless = self.world.leader(replica.config.broker_name) is None
+                if leaderless and replica.replicator.status().health is StorageHealth.SUSPECT:
+                    assert isinstance(replica.replicator, RaftReplicator)
+                    with trio.move_on_after(2.0), suppress(ReplicatorError):
+                        await replica.replicator.trust_log(accept_loss=True)
+                        self._reached["intact log trusted"] += 1
 
     def _joining(self, node: SimNode, group: str) -> MembershipChange | None:
         replica = self.world.replica(node, group)
