@@ -19,7 +19,7 @@ from zlib import crc32
 from broker.metadata.ops import Op, ProgressPut
 from broker.metadata.tables import Tables
 from broker.metadata.topics import LogicalTopic, Topic
-from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key
+from trimq.message.keys import COMPACTED_FLAG, KEYED_S, OLD_KEYS_FLAG, pick_by_key, pins_keys
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.wire.body.route import TopicRouteData
 
@@ -141,7 +141,10 @@ class KeyRouter:
         if self._was_deleted(name, placement):
             placement.groups = {}
         placement.tid = self._tid(name)
-        there = {each.brokerName: each.writeQueueNums if each.perm & _WRITE else 0 for each in route.queueDatas}
+        there = {
+            each.brokerName: each.writeQueueNums if each.perm & _WRITE or pins_keys(each.topicSysFlag) else 0
+            for each in route.queueDatas
+        }
         missing = {group: (count, min(since, now)) for group, (count, since) in placement.groups.items()}
         placement.groups = {group: row for group, row in missing.items() if now - row[1] < KEYED_S}
         placement.groups |= {group: (count, math.inf) for group, count in there.items()}
@@ -177,7 +180,7 @@ class KeyRouter:
             return self._name, pick_by_key(range(topic.write_count), key)  # sends find the queue's owner
         placement = self._placements.get(name) or _Placement()
         # The name server learns of a change here a moment later.
-        own = None if topic is None else topic.write_count if topic.perm & _WRITE else 0
+        own = None if topic is None else topic.write_count if self._takes_keys(topic) else 0
         if own is None or own != placement.own:
             counts = {group: count for group, (count, _) in placement.groups.items()}
             counts |= {} if own is None else {self._name: own}
@@ -186,6 +189,9 @@ class KeyRouter:
         if not placement.queues:
             return self._name, pick_by_key(range(self._local_count(topic)), key)
         return pick_by_key(placement.queues, key)
+
+    def _takes_keys(self, topic: Topic) -> bool:
+        return bool(topic.perm & _WRITE) or pins_keys(route_flags(self._tables, topic))
 
     def by_old_rule(self, name: str, message_group: str) -> int | None:
         """The queue in this replica group, if the topic has the old rule."""

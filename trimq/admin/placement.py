@@ -21,7 +21,7 @@ from trimq.logs import library_log
 from trimq.message.names import DEFAULT_TOPIC, check_topic, holds_work, is_derived
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.route import MappingDetail, MappingItem
-from trimq.wire.body.topic_config import MoveQueues, TopicConfig, TopicConfigTable
+from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, MoveQueues, TopicConfig, TopicConfigTable
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.headers.admin import CreateTopicHeader
 from trimq.wire.headers.group import RemoveGroupHeader
@@ -239,6 +239,8 @@ class Drain:
                 await placement.change(wanted)
         leaders = await _leaders(self.session)
         for config in [config for config in self.plain if config.perm & _WRITE]:
+            if config.attributes.get(CLEANUP_POLICY) == COMPACTION:
+                continue  # its keys cannot go elsewhere, and `left` says so
             name, perms = config.topicName, {self.group: config.perm & ~_WRITE}
             route = await self.session.route(name)
             having = {each.brokerName: each.perm for each in route.queueDatas} if route else {}

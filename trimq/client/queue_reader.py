@@ -330,8 +330,7 @@ class Reader:
 
         Reading on would repeat what the reader of the new name gets. Raises `NoRoute`.
         """
-        route = await self._instance.routes.refresh(self.queue.topic)
-        if route is None or self.queue not in route.read_queues:
+        if not await self._instance.routes.lists(self.queue):
             raise NoRoute(f"the recreated topic has no queue {self.queue}")
         self._recreated = False
 

@@ -31,7 +31,7 @@ import anyio
 from trimq.client.model import Queue
 from trimq.client.timing import Backoff
 from trimq.errors import BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError, group_is_down
-from trimq.message.keys import COMPACTED_FLAG, pick_by_key
+from trimq.message.keys import COMPACTED_FLAG, pick_by_key, pins_keys
 from trimq.message.names import LOGICAL_GROUP
 from trimq.remoting.client import SCHEMES, RemotingClient
 from trimq.typed_values import name_servers
@@ -132,10 +132,11 @@ class Route:
         """All queues that may be written, sorted: the list that order keys are mapped onto."""
         if self.owners:
             return self._logical(PERM_WRITE)
+        everywhere = pins_keys(self.sys_flag) and any(group.perm & PERM_WRITE for group in self.groups)
         return tuple(
             Queue(self.topic, group.name, number)
             for group in self.groups
-            if group.perm & PERM_WRITE
+            if everywhere or group.perm & PERM_WRITE
             for number in range(group.write_queues)
         )
 
@@ -481,6 +482,13 @@ class Routes:
         elif topic in self._wanted:
             self._absent.add(topic)
         return self._routes.get(topic)
+
+    async def lists(self, queue: Queue) -> bool:
+        """Whether the name server has this queue in its topic's route right now. Raises `NoRoute`."""
+        route = await self._namesrv.route(queue.topic)
+        if route is not None:
+            self._learn(queue.topic, route)
+        return route is not None and queue in route.read_queues
 
     def _learn(self, topic: str, route: Route) -> None:
         before = self._routes.get(topic)
