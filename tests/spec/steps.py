@@ -758,7 +758,11 @@ class Migrate(Step):
             await stage.run("backup", path)
             await stage.run("restore", path, on=target)
         else:
-            await stage.run("mirror", path, "--from", "source:1", "--until-quiet", 2, on=target)
+            mirror = "mirror", path, "--from", "source:1", "--until-quiet", 2
+            output = await target.command(*mirror, source=stage.deployment)
+            limited = any(topic.kind == "limited" for topic in model.topics.values())
+            if not output.ok and not (limited and "expired at the source" in output.errors):
+                raise Violation("command", f"mirror: {output.stdout} {output.errors}")
         await stage.deployment.shut_down()
         model.copied()
         stage.deployment = target

@@ -3,6 +3,8 @@
 from tests.spec.program import check
 from tests.spec.steps import (
     CreateTopic,
+    DeleteTopic,
+    Drain,
     Join,
     Leave,
     MoveQueue,
@@ -15,6 +17,7 @@ from tests.spec.steps import (
     SendByGrpc,
     SendDelayed,
     SendInTransaction,
+    SendTombstone,
     ToggleRight,
     Visit,
 )
@@ -69,3 +72,20 @@ def test_a_disconnected_producer_follows_a_logical_topic_that_is_recreated_as_a_
 def test_a_message_group_follows_a_topic_that_is_recreated_in_fewer_replica_groups() -> None:
     keys = SendByGrpc(key="k1", entry=1), SendByGrpc(key="k2", entry=1)
     check(CreateTopic(), *keys, SendDelayed(), RecreateTopic(only_on="broker-b"), *keys)
+
+
+def test_a_push_consumer_outlives_the_only_replica_group_that_it_knew() -> None:
+    check(
+        CreateTopic(only_on="broker-b"),
+        Join(),
+        DeleteTopic(),
+        Drain(remove=True),
+        CreateTopic(only_on="broker-a"),
+        Send(),
+    )
+
+
+def test_a_drain_moves_no_key_of_a_compacted_topic() -> None:
+    keys = "k1", "k2"
+    values, tombstones = [Send(key=key) for key in keys], [SendTombstone(key=key) for key in keys]
+    check(CreateTopic(kind="compacted", queues=2), *values, Drain(), *tombstones)
