@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from zlib import crc32
 
 import pytest
@@ -15,11 +15,15 @@ from broker.metadata.tables import Applied
 from broker.queues.keys import KeyRouter, mark_old_topics
 from tests.grpc.clients import Consumer
 from trimq import Client, Queue, Start
+from trimq.errors import TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
 from trimq.message.keys import KEYED_S
 from trimq.sim import SimSettings, Simulation, simulate
 from trimq.wire.body.route import QueueData, TopicRouteData
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
+from trimq.wire.headers.admin import CreateTopicHeader
 
 A, B = "broker-a", "broker-b"
 KEYS = [f"order-{number}" for number in range(6)]
@@ -123,3 +127,22 @@ def test_a_replica_group_that_is_down_keeps_its_keys_for_a_while() -> None:
     for now, moved in ((1, False), (KEYED_S, False), (KEYED_S + 1, True)):
         router.learn("T", route(a=2), now)
         assert ([router.choose("T", key) for key in KEYS] != before) == moved
+
+
+@two_groups
+async def test_a_read_only_replica_group_refuses_its_keys_of_a_compacted_topic(sim: Simulation) -> None:
+    async with sim.client() as mq:
+        await trio.sleep(1)
+        await mq.admin.create_topic("T", queues=2, compacted=True)
+        owners = {key: (await mq.send("T", "1", keys=[key])).queue.group for key in KEYS}
+        assert set(owners.values()) == {A, B}
+        read_only = CreateTopicHeader(topic="T", read_queue_nums=2, write_queue_nums=2, perm=4).to_ext()
+        response = await mq.instance.call(B, Command(code=RequestCode.UPDATE_AND_CREATE_TOPIC, ext=read_only))
+        assert response.code == 0, response
+        await trio.sleep(1)
+    async with sim.client() as mq:
+        for key, owner in owners.items():
+            with pytest.raises(TrimqError, match="is read only") if owner == B else nullcontext():
+                await mq.send("T", "2", keys=[key])
+            with pytest.raises(AssertionError, match="is read only") if owner == B else nullcontext():
+                await send(sim, A, (key, "3"), fifo=False)
