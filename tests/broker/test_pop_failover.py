@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 
 import pytest
 import trio
@@ -13,6 +14,7 @@ from tests.broker.pop_user import Popped, PopUser
 from tests.broker.support import open_user
 from tests.broker.test_pop import create, send
 from trimq.errors import Disconnected
+from trimq.wire.codes import RequestCode
 
 pytestmark = pytest.mark.trio
 
@@ -209,3 +211,17 @@ async def test_a_pop_whose_forwarder_has_died_takes_no_message(autojump_clock: M
             await send(consumer, 1)
             await trio.sleep(0.1)
             assert len(await consumer.pop()) == 1
+
+
+async def test_a_held_pop_does_not_bring_a_deleted_group_back(autojump_clock: MockClock) -> None:
+    async with open_cluster(admin_allow=("10.0.9.1/32",)) as cluster:
+        leader = await cluster.ready()
+        async with open_user(cluster.world, leader.replica().address) as user, trio.open_nursery() as nursery:
+            await create(user, "T", 1)
+            consumer = PopUser(user, "g", "T")
+            nursery.start_soon(partial(consumer.request, hold_ms=5_000))
+            await trio.sleep(1)
+            deleted = await user.request(RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": "g"})
+            assert deleted.code == 0
+            await send(consumer, 1)
+        assert leader.replica().state.groups.get("g") is None

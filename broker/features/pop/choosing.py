@@ -178,7 +178,7 @@ class PopSelector(Feature):
 
     def gather(self, wait: PopWait) -> Gathered:
         """What there is for this pop now. Changes nothing. Raises `NotInMemory`."""
-        gid = self._admission.ensure_group(wait.group).gid
+        gid = wait.gid = self._admission.ensure_group(wait.group).gid
         got = Gathered([], 0, None)
         capacity = self._config.hot_bytes
         for flag, queue in self.queues(wait):

@@ -185,6 +185,8 @@ class PopProcessor(Feature):
             self.waits.release(wait)
             return True
         try:
+            if wait.active and self._admission.view.tables.groups.by_id.get(wait.gid) is None:
+                raise Refused(ResponseCode.POLLING_TIMEOUT, "the consumer group was deleted")
             self._adopt_retries(wait)
             got = self.choosing.gather(wait)
             wait.unacknowledged = got.unacknowledged

@@ -45,6 +45,8 @@ class PopWait(HeldRequest):
     ordered: bool
     attempt: str
     init: int
+    gid: int = 0
+    """Of the consumer group at the last look. A held pop must not bring a deleted group back."""
     own: frozenset[int] | None = None
     """Of the topic's queues only these; None: all."""
     own_retries: frozenset[int] | None = None
