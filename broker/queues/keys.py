@@ -92,6 +92,8 @@ class _Placement:
 
     tid: int = 0
     """The topic's id here when it said so; 0: this replica group did not have it."""
+    local: tuple[int, int, int] = (0, 0, 0)
+    """The topic's id, writable queues and permission here. When they change, the other groups' usually do too."""
     requested: float = -math.inf
     learned: float = -math.inf
     groups: dict[str, tuple[int, float]] = field(default_factory=dict)
@@ -114,15 +116,12 @@ class KeyRouter:
     def needs_route(self, name: str, now: float) -> bool:
         """Whether `learn` has to be called before `choose`."""
         placement = self._placements.get(name)
-        outdated = placement is None or now - placement.learned >= EXPIRED_S or self._was_deleted(name, placement)
+        outdated = placement is None or now - placement.learned >= EXPIRED_S or placement.local != self._local(name)
         return outdated and self._uses_route(name)
 
-    def _was_deleted(self, name: str, placement: _Placement) -> bool:
-        return placement.tid not in (0, self._tid(name))
-
-    def _tid(self, name: str) -> int:
+    def _local(self, name: str) -> tuple[int, int, int]:
         topic = self._tables.topics.get(name.encode())
-        return 0 if topic is None else topic.tid
+        return (0, 0, 0) if topic is None else (topic.tid, topic.write_count, topic.perm)
 
     def claim_refresh(self, name: str, now: float) -> bool:
         """Whether the caller should fetch the route in the background; true for one caller per `REFRESH_S`."""
@@ -138,9 +137,9 @@ class KeyRouter:
     def learn(self, name: str, route: TopicRouteData, now: float) -> None:
         """A replica group that has vanished keeps its keys for a while, as with trimq's producers."""
         placement = self._placement(name, now)
-        if self._was_deleted(name, placement):
-            placement.groups = {}
-        placement.tid = self._tid(name)
+        if placement.tid not in (0, tid := placement.local[0]):
+            placement.groups = {}  # it was deleted
+        placement.tid = tid
         there = {
             each.brokerName: each.writeQueueNums if each.perm & _WRITE or pins_keys(each.topicSysFlag) else 0
             for each in route.queueDatas
@@ -169,6 +168,7 @@ class KeyRouter:
     def _placement(self, name: str, now: float) -> _Placement:
         placement = self._placements[name] = self._placements.pop(name, _Placement())
         placement.requested = placement.learned = now
+        placement.local = self._local(name)
         if len(self._placements) > ROUTES_MAX:
             del self._placements[next(iter(self._placements))]
         return placement

@@ -89,3 +89,8 @@ def test_a_drain_moves_no_key_of_a_compacted_topic() -> None:
     keys = "k1", "k2"
     values, tombstones = [Send(key=key) for key in keys], [SendTombstone(key=key) for key in keys]
     check(CreateTopic(kind="compacted", queues=2), *values, Drain(), *tombstones)
+
+
+def test_a_message_group_follows_a_topic_that_shrinks() -> None:
+    keys = [SendByGrpc(key=key, entry=entry) for key in ("k1", "k2") for entry in (1, 3)]
+    check(CreateTopic(queues=2), *keys, RemoveQueue(), *keys)
