@@ -247,6 +247,8 @@ class Reader:
         """The broker id that the last answer named."""
         self._reading: anyio.CancelScope | None = None
         self._waiting: anyio.Event | None = None
+        self._moved_by: str | None = None
+        """The replica that corrected our offset. It gets the next pull: a leader repeats a reset until it sees one."""
         self._recreated = False
         """The topic was recreated, and no route has listed this queue since."""
 
@@ -343,8 +345,9 @@ class Reader:
         count = max(1, min(self._sink.capacity(self), PULL_COUNT_MAX))
         # The first pull is not held, so that the identity is known before the topic can be deleted under a long poll.
         hold_s = 0 if self.uid is None else HOLD_S
+        address, self._moved_by = self._moved_by or self._address(), None
         pulled = await self._api.pull(
-            self._address(),
+            address,
             self._consumer_group,
             self.queue,
             offset,
@@ -357,6 +360,8 @@ class Reader:
         self.last_pull_s = anyio.current_time() - began
         if holding is self.holding:
             self._take(pulled, offset)
+        if pulled.code == ResponseCode.PULL_OFFSET_MOVED:
+            self._moved_by = address
         if hold_s and pulled.code == ResponseCode.PULL_NOT_FOUND and anyio.current_time() - began < QUIET_S:
             await anyio.sleep(QUIET_S)
 
