@@ -23,6 +23,7 @@ RACE_S = 0.1
 TIMER_LAG_S = 3.0
 """A delayed message is in its queue at most this long after it is due."""
 FORWARDED_POP_S = 10.0
+RESET_S = 60.0
 
 ORDERED = ("ordered", "pop-ordered", "grpc-fifo")
 PUSH = ("push", "ordered", "broadcast")
@@ -117,6 +118,10 @@ class Subscription:
     """Its member has lived through an election, and may pop through a replica that forwards to the leader."""
     orphaned_until: float = 0
     """The leader holds such a pop on after the member has left, and what it takes uses an attempt."""
+    reset_at: float = -inf
+    """When it was last moved, by a reset or by the recreation of its topic."""
+    repeats_until: float = 0
+    """Until then its current member may get any message twice."""
     stranded: int = 0
     """Letters that were redriven after their topic was deleted. They count as lag, and only a push member gets them."""
     unconfirmed: bool = False
@@ -170,7 +175,7 @@ class Model:
                 sub.owed.pop(message.number, None)
                 if sub.online:  # it may be in the member's memory
                     sub.tolerate([message.number], self.now() + self._held_for(sub))
-            sub.unconfirmed = sub.source == name
+            sub.unconfirmed, sub.reset_at = sub.source == name, self.now()
 
     def purge(self, name: str) -> None:
         """Delete what is in the topic's queues. Delayed messages and copies that wait for a retry stay."""
@@ -190,6 +195,9 @@ class Model:
     def let_go(self, topic: Topic, *, hidden: bool = False) -> None:
         """The cluster found some queues fully consumed and dropped them. Existing debts stay."""
         topic.young = False
+        for sub in self._readers(topic):
+            if hidden and sub.mode == "broadcast":  # the cluster does not know what it has read
+                sub.forgive(number for number, debt in sub.owed.items() if debt.message.topic is topic)
         for message in topic.messages:
             if message.due < self.now() + RACE_S:
                 message.irregular |= hidden
@@ -287,7 +295,7 @@ class Model:
             sub.orphaned_until = self.now() + FORWARDED_POP_S
             for debt in sub.owed.values():
                 debt.highest += 1
-        sub.online_since, sub.uncommitted, sub.via_follower = None, [], False
+        sub.online_since, sub.uncommitted, sub.via_follower, sub.repeats_until = None, [], False, 0
         if sub.mode == "broadcast":
             del self.subscriptions[group]
 
@@ -300,6 +308,7 @@ class Model:
                 if debt.seen or debt.redriven or debt.highest > 1 or not debt.in_order or sub.online:
                     sub.tolerate([number])
         self._start(sub, topic, to)
+        sub.reset_at = self.now()
         if sub.online:  # the member is told by the broker's request and by its next pull, and may obey both
             sub.tolerate(sub.owed, self.now() + 1)
 
@@ -345,7 +354,7 @@ class Model:
         sub.unconfirmed &= message.topic.deleted
         sub.handled.append(number)
         sub.uncommitted.append(number)
-        if self.disturbed:
+        if self.disturbed or now < sub.repeats_until:
             sub.tolerate([number])
         if debt is None:
             return "ack"
@@ -461,6 +470,8 @@ class Model:
             message.visible_by = max(message.visible_by, self.now() + pause + TIMER_LAG_S)
         for sub in self.subscriptions.values():
             if sub.online:
+                if sub.mode in PUSH:  # only a later commit tells a new leader that the member has followed a reset
+                    sub.repeats_until = sub.reset_at + RESET_S
                 sub.via_follower = True
                 self._lose_responses(sub)
 
