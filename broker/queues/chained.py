@@ -139,6 +139,11 @@ class ChainedQueue(Queue):
             item = next((each for each in self._items if each.size > 0 and offset < each.end), item)
         return item, max(0, offset - item.start)
 
+    def _locate_kept(self, offset: int) -> tuple[ChainItem, int]:
+        """`_locate`, past deleted messages. `bounds` excludes only those of the oldest item."""
+        item, physical = self._locate(offset)
+        return item, max(physical, self._part(item).bounds()[0])
+
     def _logical(self, item: ChainItem, found: Found) -> Found:
         parts = [renumbered(b"".join(found.parts), self.number, item.start)] if found.count else []
         return Found(item.start + found.next_offset, found.count, parts)
@@ -181,7 +186,7 @@ class ChainedQueue(Queue):
         return self._locate(offset)[0].group != self._context.broker_name
 
     def _read(self, reader: QueueReader, wanted: Selection, offset: int, count: int, size: int) -> Found | None:
-        item, physical = self._locate(offset)
+        item, physical = self._locate_kept(offset)
         part = self._part(item)
         if physical >= part.bounds()[1]:  # only a gap lies between the offset and the end
             return Found(item.start + physical, 0, [])
@@ -191,7 +196,7 @@ class ChainedQueue(Queue):
         return None if found is None else self._logical(item, found)
 
     async def _fetch(self, reader: QueueReader, wanted: Selection, offset: int, count: int, size: int) -> Found:
-        item, physical = self._locate(offset)
+        item, physical = self._locate_kept(offset)
         return self._logical(item, await self._part(item).fetch(reader, wanted, physical, count, size, counted=False))
 
     async def fetch_stored(self, group: str, offset: int, count: int, max_bytes: int) -> Found:

@@ -8,6 +8,7 @@ from tests.spec.steps import (
     Join,
     Leave,
     MoveQueue,
+    Purge,
     RecreateTopic,
     RemoveQueue,
     Reset,
@@ -94,3 +95,9 @@ def test_a_drain_moves_no_key_of_a_compacted_topic() -> None:
 def test_a_message_group_follows_a_topic_that_shrinks() -> None:
     keys = [SendByGrpc(key=key, entry=entry) for key in ("k1", "k2") for entry in (1, 3)]
     check(CreateTopic(queues=2), *keys, RemoveQueue(), *keys)
+
+
+def test_a_purge_deletes_the_messages_that_follow_a_move() -> None:
+    check(
+        CreateTopic(kind="logical"), Send(), MoveQueue(), Join(mode="pop"), Leave(), Send(), Purge(), Join(mode="pop")
+    )
