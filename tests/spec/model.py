@@ -118,6 +118,8 @@ class Subscription:
     """Its member has lived through an election, and may pop through a replica that forwards to the leader."""
     orphaned_until: float = 0
     """The leader holds such a pop on after the member has left, and what it takes uses an attempt."""
+    unordered_until: float = 0
+    """The same for an unordered pop of a logical queue: what it takes is released, and so loses its place."""
     reset_at: float = -inf
     """When it was last moved, by a reset or by the recreation of its topic."""
     repeats_until: float = 0
@@ -295,6 +297,8 @@ class Model:
             sub.orphaned_until = self.now() + FORWARDED_POP_S
             for debt in sub.owed.values():
                 debt.highest += 1
+        if sub.mode not in (*PUSH, *ORDERED):
+            sub.unordered_until = self.now() + FORWARDED_POP_S
         sub.online_since, sub.uncommitted, sub.via_follower, sub.repeats_until = None, [], False, 0
         if sub.mode == "broadcast":
             del self.subscriptions[group]
@@ -330,7 +334,9 @@ class Model:
         if sub.unconfirmed and sub.start == "last" and not sub.online:
             sub.tolerate([message.number])
         else:
-            sub.owed[message.number] = Debt(message, highest=1 + (self.now() < sub.orphaned_until))
+            orphaned = self.now() < sub.orphaned_until
+            in_order = self.now() >= sub.unordered_until or not (orphaned or message.topic.kind == "logical")
+            sub.owed[message.number] = Debt(message, highest=1 + orphaned, in_order=in_order)
 
     # Deliveries
 
