@@ -250,7 +250,9 @@ class Out:
             await self._give_up(policy.delay_after(message.attempt) or 0 if after is None else after.total_seconds())
 
     async def put_aside(self, message: Received, cause: Failure) -> None:
-        await self._all.retries.dead_letter(message, cause)
+        # At the replica group that delivered it: the route's owner of a logical queue may be out of date.
+        popped_from = Queue(message.queue.topic, self.group, message.queue.id)
+        await self._all.retries.dead_letter(replace(message, queue=popped_from), cause)
         await self.acknowledge(message)
 
     async def dead_letter_unseen(self, message: Received) -> None:
