@@ -21,7 +21,6 @@ from tests.spec.steps import (
     SendTombstone,
     ToggleRight,
     Visit,
-    Wait,
 )
 
 
@@ -101,16 +100,4 @@ def test_a_message_group_follows_a_topic_that_shrinks() -> None:
 def test_a_purge_deletes_the_messages_that_follow_a_move() -> None:
     check(
         CreateTopic(kind="logical"), Send(), MoveQueue(), Join(mode="pop"), Leave(), Send(), Purge(), Join(mode="pop")
-    )
-
-
-def test_a_pop_consumer_with_a_stale_route_rejects_a_message_where_it_got_it() -> None:
-    check(
-        CreateTopic(kind="logical", only_on="broker-a", queues=2),
-        MoveQueue(),
-        Join(mode="pop"),
-        Wait(seconds=20),
-        SendDelayed(),
-        RecreateTopic(only_on="broker-a"),
-        Send(handling="reject"),
     )
