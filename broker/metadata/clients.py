@@ -239,6 +239,11 @@ class ConsumerGroup:
         retries = retry_topic(self.name)
         return any(retries in member.subscriptions for member in self.members.values())
 
+    def pushes(self, topic: str) -> bool:
+        """Whether one of those members names this topic in its heartbeat."""
+        wanted = {retry_topic(self.name), topic}
+        return any(wanted <= member.subscriptions.keys() for member in self.members.values())
+
     @property
     def client_ids(self) -> list[str]:
         """Sorted. Do not change it."""

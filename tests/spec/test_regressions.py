@@ -21,6 +21,7 @@ from tests.spec.steps import (
     SendTombstone,
     ToggleRight,
     Visit,
+    Wait,
 )
 
 
@@ -100,4 +101,16 @@ def test_a_message_group_follows_a_topic_that_shrinks() -> None:
 def test_a_purge_deletes_the_messages_that_follow_a_move() -> None:
     check(
         CreateTopic(kind="logical"), Send(), MoveQueue(), Join(mode="pop"), Leave(), Send(), Purge(), Join(mode="pop")
+    )
+
+
+def test_a_push_member_gets_the_pop_retries_that_a_logical_queue_has_left_behind() -> None:
+    check(
+        CreateTopic(kind="logical"),
+        Send(handling="fail once"),
+        Join(mode="pop"),
+        Leave(),
+        Wait(seconds=1.5),
+        MoveQueue(),
+        Join(),
     )

@@ -22,6 +22,7 @@ from broker.metadata.ops import PopTake, key_of
 from broker.metadata.retry_topics import RetryOwner
 from broker.queues.copies import retry_of
 from broker.queues.delivery import Redeliver
+from broker.queues.subscriptions import Usage
 from broker.store.errors import StoreError
 from trimq.message import properties
 from trimq.message.record import Record, unpack_records
@@ -114,7 +115,14 @@ class StrandedRetries(Feature):
         if group is None or not unread:
             return None
         subscription = view.tables.subscriptions.get(group.gid, owner.topic)
-        if subscription is None or subscription.mode != "pull" or members is None or not members.has_push_members:
+        if subscription is None or members is None or not members.has_push_members:
+            return CHECK_S
+        if subscription.mode != "pull":
+            topic = view.topic(owner.topic.encode())
+            reads = members.pushes(owner.topic) or self._subscriptions.by_pattern(group, owner.topic) is not None
+            if reads and topic is not None and not self._queues.served(topic):  # they moved, so no pull comes here
+                usage = Usage("pull", subscription.expression, subscription.expression_type)
+                self._subscriptions.observe(owner.group, owner.topic, usage, "client")
             return CHECK_S
         for queue in unread:
             self._revive.adopt(group.gid, queue.key)
