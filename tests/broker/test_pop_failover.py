@@ -225,3 +225,17 @@ async def test_a_held_pop_does_not_bring_a_deleted_group_back(autojump_clock: Mo
             assert deleted.code == 0
             await send(consumer, 1)
         assert leader.replica().state.groups.get("g") is None
+
+
+async def test_an_unordered_pop_takes_nothing_that_an_ordered_one_has_in_flight(autojump_clock: MockClock) -> None:
+    async with open_cluster() as cluster:
+        leader = await cluster.ready()
+        async with open_user(cluster.world, leader.replica().address) as user:
+            await create(user, "T", 1)
+            consumer = PopUser(user, "g", "T")
+            await send(consumer, 2, queues=1)
+            [first] = await consumer.pop(1, order=True, invisible_ms=2_000)
+            assert await consumer.pop() == []
+            after_timeout = await consumer.pop(hold_ms=5_000)
+            assert len(after_timeout) == 2
+            assert after_timeout[0].body == first.body

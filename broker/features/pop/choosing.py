@@ -241,12 +241,13 @@ class PopSelector(Feature):
     def part(self, wait: PopWait, flag: int, gid: int, queue: Queue) -> Part | None:
         """A queue to look at; None when its messages may not be given out now. Raises `NotInMemory`."""
         pop, key = self._admission.view.tables.pop, queue.key
-        batch = pop.batch(gid, key) if wait.ordered else None
-        blocked = batch is not None and self._revive.is_blocked(gid, key)
-        if batch is not None and blocked and (not wait.attempt or wait.attempt != batch.attempt):
-            return None
+        batch = pop.batch(gid, key)
+        if batch is not None and self._revive.is_blocked(gid, key):
+            repeats = wait.ordered and wait.attempt and wait.attempt == batch.attempt
+            if not repeats:
+                return None
         start = self.start(wait, gid, queue)
-        return Part(flag, gid, queue, start, start, batch=batch)
+        return Part(flag, gid, queue, start, start, batch=batch if wait.ordered else None)
 
     def _read(self, wait: PopWait, part: Part, count: int, size: int, used: int) -> bool:
         """Fill a part from memory; False if its messages have to be fetched."""
