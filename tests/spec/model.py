@@ -430,12 +430,13 @@ class Model:
 
     def compare_letters(self, sub: Subscription, found: list[tuple[int, str]]) -> str:
         """How these (number, topic) differ from the group's open dead letters; empty if they agree."""
+        have = Counter(number for number, _ in found)
         for number, topic in found:
             if number not in self.messages or topic != self.messages[number].topic.name:
                 return f"{sub.group} has message {number} of {topic} as a dead letter"
-            if number in sub.owed and number not in sub.letters and self.may_be_dead(sub.owed[number]):
+            if number in sub.owed and have[number] > sub.letters.count(number) and self.may_be_dead(sub.owed[number]):
                 self.bury(sub, number)
-        have, want = Counter(number for number, _ in found), Counter(sub.letters)
+        want = Counter(sub.letters)
         for number in sorted(have | want):
             message = self.messages[number]
             if number in sub.tolerated or message.topic.deleted or self._optional(message):
