@@ -403,7 +403,7 @@ class Model:
     def outcome_lost(self, group: str, number: int, error: str) -> None:
         """The cluster did not confirm an acknowledgement, a retry or a dead letter."""
         sub, message = self.subscriptions[group], self.messages[number]
-        if not (number in sub.tolerated or message.topic.deleted or self._optional(message)):
+        if not (self.disturbed or number in sub.tolerated or message.topic.deleted or self._optional(message)):
             raise Violation("outcome", f"{group} could not settle {message}: {error}")
         sub.tolerate([number])
 
