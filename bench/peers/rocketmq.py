@@ -15,7 +15,7 @@ import trimq
 from bench.peers.base import QUEUES, Address, NotToBeHad, Peer, Processes, free_ports, until
 from bench.peers.java import VERSIONS, java
 from bench.peers.remoting import Pulls, Sends
-from bench.thin import Dialect, drive
+from bench.thin import Dialect, Refused, drive
 from trimq.errors import TrimqError
 
 __all__ = ["RocketMQ", "check_alone", "rocketmq", "rocketmq_synced"]
@@ -83,9 +83,9 @@ class RocketMQ(Peer):
 
         try:
             trio.run(topic)
-        except (TrimqError, trio.TooSlowError, OSError):
+            drive(self._address, Sends(_TOPIC, 1024, batch=32), window=1, messages=messages)
+        except (TrimqError, Refused, trio.TooSlowError, OSError):  # a synchronous master refuses until a slave is there
             return False
-        drive(self._address, Sends(_TOPIC, 1024, batch=32), window=1, messages=messages)
         return True
 
     @property
