@@ -8,13 +8,29 @@ A wheel has `broker`, `namesrv` and `raft` in `trimq/_servers`, so that no other
 """
 
 import os
+import runpy
 import shutil
 from pathlib import Path
 
 from setuptools import Extension, setup
 from setuptools.command.build import build
+from setuptools.command.sdist import sdist
 
 SERVERS = ("broker", "namesrv", "raft")
+
+
+def record_commit(root: Path) -> None:
+    """Write the commit into a copy of the package. `TRIMQ_COMMIT` supplies it where there is no repository."""
+    commit = os.environ.get("TRIMQ_COMMIT") or runpy.run_path("trimq/version.py")["commit"]()
+    stamp = root / "trimq" / "_commit.txt"
+    stamp.unlink(missing_ok=True)  # in an sdist's tree it is a hard link to the checkout's file
+    stamp.write_text(f"{commit}\n", encoding="ascii")
+
+
+class Sdist(sdist):
+    def make_release_tree(self, base_dir: str, files: list[str]) -> None:
+        super().make_release_tree(base_dir, files)
+        record_commit(Path(base_dir))
 
 
 class Build(build):
@@ -24,6 +40,7 @@ class Build(build):
         root = Path(self.build_lib)
         shutil.rmtree(root, ignore_errors=True)
         super().run()
+        record_commit(root)
         home = root / "trimq" / "_servers"
         home.mkdir()
         for name in SERVERS:
@@ -32,7 +49,7 @@ class Build(build):
 
 
 setup(
-    cmdclass={"build": Build},
+    cmdclass={"build": Build, "sdist": Sdist},
     ext_modules=[]
     if os.environ.get("TRIMQ_PURE")
     else [

@@ -33,6 +33,7 @@ from trimq.errors import first_cause
 from trimq.logs import setup
 from trimq.remoting.system import SystemClock, TrioNetwork, connection_limit
 from trimq.typed_values import address_list
+from trimq.version import full_version
 
 log = logging.getLogger("broker")
 
@@ -45,6 +46,7 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     )  # fmt: skip
     parser.add_argument("-n", "--namesrv", metavar="HOST:PORT;...", help="name servers; overrides namesrvAddr")
     parser.add_argument("--log-level", default="INFO", choices=["DEBUG", "INFO", "WARNING", "ERROR"])
+    parser.add_argument("--version", action="version", version=f"trimq {full_version()}")
     parser.add_argument("--seed", help=argparse.SUPPRESS)
     return parser.parse_args(argv)
 
@@ -121,6 +123,7 @@ async def _run(loaded: Sequence[Loaded], seed: str, surround: Surround) -> None:
         seed=seed,
         connections_max=max(1, connection_limit() // len(loaded)),
         pid=os.getpid(),
+        version=full_version(),
         boot_id=boot_id(),
         memory_bytes=os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"),
     )

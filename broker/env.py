@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from broker.object_stores import object_store
+from trimq.version import VERSION
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
@@ -40,6 +41,8 @@ class Env:
     """Of the machine: consumers that lack more than a share of it are far behind."""
     pid: int = 0
     """Process id, for operators; 0 when it means nothing."""
+    version: str = VERSION
+    """Reported to operators. A real process adds its commit; a simulation must not depend on that."""
 
     def rng(self, node: str, purpose: str) -> random.Random:
         """The random stream of one purpose at one node: independent of all others, repeatable."""

@@ -17,7 +17,7 @@ from broker import hooks
 from broker.config import BrokerConfig
 from broker.extensions import Extensions
 from broker.features.admin.accounts import AccountAdmin
-from broker.features.admin.broker import BrokerAdmin, Inspection, Parts, Upkeep, own_version
+from broker.features.admin.broker import BrokerAdmin, Inspection, Parts, Upkeep
 from broker.features.admin.groups import ClientAdmin, GroupAdmin, OffsetAdmin
 from broker.features.admin.moves import Moves
 from broker.features.admin.progress import ProgressAdmin
@@ -356,7 +356,7 @@ class Wiring:
             pid=self.env.pid,
             started_ms=replica.clock.wall_ms(),
             started_s=trio.current_time(),
-            version=own_version(),
+            version=self.env.version,
         )
 
     def _administration(

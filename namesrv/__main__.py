@@ -24,6 +24,7 @@ from trimq.errors import first_cause
 from trimq.logs import setup
 from trimq.remoting.listening import ServerLimits
 from trimq.remoting.system import TrioNetwork, connection_limit
+from trimq.version import full_version
 
 log = logging.getLogger("namesrv")
 
@@ -39,6 +40,7 @@ def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("-p", "--port", type=_port, help="listen port (default 9876, or listenPort of the file)")
     parser.add_argument("-c", "--config", type=Path, metavar="FILE", help="namesrv.conf with RocketMQ's keys")
     parser.add_argument("--log-level", default="INFO", choices=["DEBUG", "INFO", "WARNING", "ERROR"])
+    parser.add_argument("--version", action="version", version=f"trimq {full_version()}")
     return parser.parse_args(argv)
 
 

@@ -23,6 +23,7 @@ import trio
 from trimq.message.names import DEFAULT_TOPIC
 from trimq.remoting.system import SystemClock, TrioNetwork
 from trimq.servers import BUILTINS
+from trimq.version import full_version
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
@@ -77,6 +78,7 @@ async def open_standalone(
         open_fs=open_file_system if directory is not None else _in_memory,
         seed=f"{random.SystemRandom().getrandbits(128):032x}",
         pid=os.getpid(),
+        version=full_version(),
         boot_id=boot_id(),
     )
     config = configure or BrokerConfig(

@@ -11,7 +11,6 @@ import pytest
 import trio
 
 import trimq
-from broker import wiring
 from broker.env import Env
 from tests.broker.cluster import Cluster, open_cluster
 from tests.broker.support import LoopClock, World
@@ -20,6 +19,7 @@ from trimq.admin.doctor import Finding, examine_with
 from trimq.admin.session import Session
 from trimq.client.client import Client, open_client
 from trimq.remoting.client import open_remoting_client
+from trimq.version import VERSION
 
 pytestmark = pytest.mark.trio
 
@@ -117,12 +117,13 @@ async def test_brokers_of_two_versions_are_named(autojump_clock: object, monkeyp
     async with ward() as here:
         node = here.cluster.nodes[0]
         await node.stop()
-        monkeypatch.setattr(wiring, "own_version", lambda: "9.9.9")
+        env = node._world.env
+        monkeypatch.setattr(node._world, "env", lambda *args, **kw: replace(env(*args, **kw), version=f"{VERSION}+abc"))
         await node.start()
         await trio.sleep(5)
         (found,) = await here.findings()
         assert found.what == "brokers run different versions"
-        assert "9.9.9: n0 (broker-a)" in found.seen
+        assert f"{VERSION}+abc: n0 (broker-a)" in found.seen
 
 
 async def test_a_consumer_that_hangs_is_named_with_its_queue_and_not_while_it_works(autojump_clock: object) -> None:

@@ -43,7 +43,7 @@ NAMESRV = {
     "--config": "`-c FILE`: its [configuration](configuration.md#name-server)",
     "--log-level": LOG_LEVEL,
 }
-COMMON = {"--namesrv", "--json", "--help"}
+COMMON = {"--namesrv", "--json", "--help", "--version"}
 
 
 def _server(name: str, reported: str, options: Mapping[str, str]) -> Iterator[str]:

@@ -73,9 +73,9 @@ class LazyGroup(click.Group):
 
 def _version(context: click.Context, _: click.Parameter, wanted: bool) -> None:
     if wanted:
-        from importlib.metadata import version
+        from trimq.version import full_version
 
-        click.echo(f"trimq {version('trimq')}")
+        click.echo(f"trimq {full_version()}")
         context.exit()
 
 

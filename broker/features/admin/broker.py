@@ -15,8 +15,6 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
-from functools import cache
-from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING
 
 import trio
@@ -69,7 +67,7 @@ if TYPE_CHECKING:
     from broker.store.message_store import MessageStore
     from trimq.env import Clock
 
-__all__ = ["BrokerAdmin", "Inspection", "Parts", "Upkeep", "group_status", "own_version"]
+__all__ = ["BrokerAdmin", "Inspection", "Parts", "Upkeep", "group_status"]
 
 log = logging.getLogger(__name__)
 
@@ -113,15 +111,6 @@ class Parts:
     started_s: float
     """The same moment on the clock that nobody can set."""
     version: str
-
-
-@cache
-def own_version() -> str:
-    """Of this installation."""
-    try:
-        return version("trimq")
-    except PackageNotFoundError:
-        return "unknown"
 
 
 class BrokerAdmin(Component):
@@ -282,6 +271,7 @@ def group_status(parts: Parts) -> dict[str, object]:
         learner=status.role is ReplicaRole.LEARNER,
         peer=status.peer_address,
         uuid=status.store_uuid,
+        version=parts.version,
         rank=status.rank,
         suspect=status.health is StorageHealth.SUSPECT,
         took=parts.counters.put_messages,

@@ -226,6 +226,7 @@ def _of_replica(parts: Parts) -> list[Family]:
     free, total = parts.store.space
     written, synced = parts.store.log.last.end, parts.store.log.durable.end
     return [
+        Family("trimq_build_info", "gauge", "Always 1; labelled with the version.", [({"version": parts.version}, 1)]),
         gauge("trimq_term", "Rises with each election.", status.term),
         gauge("trimq_leader", "1 at the replica that leads and is ready.", int(status.ready)),
         gauge("trimq_log_last_index", "Newest entry in this replica's log.", status.last),

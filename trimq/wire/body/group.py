@@ -81,6 +81,8 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
     took: I64 = 0
     uuid: str = ""
     """Which store it is: drawn when the store was empty."""
+    version: str = ""
+    """Its release and commit; empty before 0.3, and in another replica's response."""
 
 
 class GroupStatus(Body, frozen=True, kw_only=True):
