@@ -11,6 +11,10 @@ from hypothesis import settings
 settings.register_profile("trimq", deadline=None)
 settings.load_profile("trimq")
 
+# Commands, also in subprocesses, must not use the saved contexts of whoever runs the tests. No file can have this path.
+os.environ["TRIMQ_CONTEXTS_FILE"] = str(Path(os.devnull, "contexts.json"))
+os.environ.pop("TRIMQ_CONTEXT", None)
+
 
 @pytest.fixture(scope="module", autouse=True)
 def _short_collections() -> None:

@@ -44,6 +44,8 @@ def test_every_listed_command_loads_and_explains_itself() -> None:
         result = CliRunner().invoke(main, [*path, "--help"])
         assert result.exit_code == 0, result.output
         assert "Usage:" in result.output
+        assert CliRunner().invoke(main, [*path, "-h"]).output == result.output
+        assert max(map(len, result.output.splitlines())) <= 80, result.output
 
 
 def test_every_admin_command_takes_a_name_server_and_prints_json() -> None:

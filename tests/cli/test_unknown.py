@@ -28,6 +28,7 @@ from trimq.message.record import renumbered
 
 OFFLINE = {
     "certs": "writes local files",
+    **{f"context {verb}": "uses a local file" for verb in ("list", "show", "create", "update", "use", "delete")},
     "admin diverged list": "reads a local file",
     "standalone": "starts its own servers",
     "drill": "starts its own cluster",

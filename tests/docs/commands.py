@@ -23,9 +23,9 @@ HEAD = """\
 
 <!-- written by `python -m tests.docs.commands` -->
 
-Arguments in brackets are optional, and those that end in `...` can be repeated. Use `--help` for details.
-Commands that connect to a cluster take `-n HOST:PORT` (default: `NAMESRV_ADDR`, or else `127.0.0.1:9876`), and most
-take `--json`. The exit status is 0 on success, 1 on failure, 2 for incorrect usage, and 130 after Ctrl-C.
+Arguments in brackets are optional, and those that end in `...` can be repeated. Use `-h` for details.
+Commands that connect to a cluster take `-n HOST:PORT` and [`--context NAME`](operations.md#contexts), and most take
+`--json`. The exit status is 0 on success, 1 on failure, 2 for incorrect usage, and 130 after Ctrl-C.
 
 ## Servers
 
@@ -43,7 +43,7 @@ NAMESRV = {
     "--config": "`-c FILE`: its [configuration](configuration.md#name-server)",
     "--log-level": LOG_LEVEL,
 }
-COMMON = {"--namesrv", "--json", "--help", "--version"}
+COMMON = {"--namesrv", "--context", "--json", "--help", "--version"}
 
 
 def _server(name: str, reported: str, options: Mapping[str, str]) -> Iterator[str]:

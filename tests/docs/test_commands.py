@@ -33,7 +33,7 @@ def problem(line: str) -> str:
         words.pop(0)
     known = {option for parameter in command.params for option in (*parameter.opts, *parameter.secondary_opts)}
     options = [re.sub(r"[^\w-].*", "", word) for word in words if re.match(r"--?[a-z]", word)]
-    wrong = [option for option in options if option not in {*known, "--help"}]
+    wrong = [option for option in options if option not in {*known, "-h", "--help"}]
     return f"{line}: no option {', '.join(wrong)}" if wrong else ""
 
 

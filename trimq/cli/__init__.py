@@ -1,7 +1,7 @@
 """The `trimq` command.
 
-`trimq --help` must feel instant, so nothing is imported before it is needed: commands stand in a table by name and
-each module loads when its command runs (`LazyGroup`).
+`trimq --help` must feel instant, so commands are listed in a table, and a module is imported only when its command runs
+(`LazyGroup`).
 """
 
 from __future__ import annotations
@@ -17,28 +17,58 @@ from typing import Any
 
 import click
 
-__all__ = ["CommandEntry", "LazyGroup", "main"]
+__all__ = ["CONTEXT_FLAG", "CommandEntry", "LazyGroup", "OrderedGroup", "main", "remember_context"]
+
+CONTEXT_FLAG = "trimq.context"
+"""The key of `--context` in click's `meta`."""
+_SHORT_LIVED = ("admin", "topic", "group", "dlq", "message", "schedule", "broker", "account")
+"""These commands spend most of their time in imports, where garbage collection finds nothing."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandEntry:
-    """Where a command is, and the line that lists it."""
+    """Where a command is defined, and its line in the help."""
 
     target: str
     """`module:attribute`."""
     help: str
 
 
-class LazyGroup(click.Group):
-    """A click group over a table of `CommandEntry`; an entry whose module is not in this build is hidden."""
+class OrderedGroup(click.Group):
+    """Lists its commands in the order of their definition, and suggests one for a mistyped name."""
 
-    def __init__(self, *, entries: Mapping[str, CommandEntry], **options: Any) -> None:  # Any: click's own options
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(self.commands)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name, names = args[0], self.list_commands(ctx)
+        if name not in names and not name.startswith("-") and not ctx.resilient_parsing:
+            from difflib import get_close_matches
+
+            close = get_close_matches(name, names, n=1, cutoff=0.5)
+            ctx.fail(f"No such command {name!r}." + (f" Did you mean {close[0]!r}?" if close else ""))
+        return super().resolve_command(ctx, args)
+
+
+class LazyGroup(OrderedGroup):
+    """A click group over a table of `CommandEntry`: one list (`entries`), or several with titles (`sections`)."""
+
+    def __init__(
+        self,
+        *,
+        entries: Mapping[str, CommandEntry] | None = None,
+        sections: Mapping[str, Mapping[str, CommandEntry]] | None = None,
+        **options: Any,  # Any: click's own options
+    ) -> None:
         super().__init__(**options)
-        self._entries = entries
+        self._sections = sections or {"Commands": entries or {}}
+        self._entries = {name: entry for section in self._sections.values() for name, entry in section.items()}
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:  # Any: click's own
         """Run as the whole process."""
-        if sys.argv[1:2] == ["admin"]:  # mostly imports, in which the collector finds nothing, nor at the end
+        if sys.argv[1:2] and sys.argv[1] in _SHORT_LIVED:
             gc.set_threshold(200_000)
             atexit.register(gc.freeze)
         return super().__call__(*args, **kwargs)
@@ -55,20 +85,11 @@ class LazyGroup(click.Group):
         assert isinstance(command, click.Command)
         return command
 
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        name = args[0]
-        if name not in self._entries and not name.startswith("-"):
-            from difflib import get_close_matches
-
-            close = get_close_matches(name, self._entries, n=1, cutoff=0.5)
-            ctx.fail(f"No such command {name!r}." + (f" Did you mean {close[0]!r}?" if close else ""))
-        return super().resolve_command(ctx, args)
-
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, entry.help) for name, entry in self._entries.items()])
+        width = max(map(len, self._entries))  # one column for all sections
+        for title, entries in self._sections.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), entry.help) for name, entry in entries.items()])
 
 
 def _version(context: click.Context, _: click.Parameter, wanted: bool) -> None:
@@ -79,8 +100,14 @@ def _version(context: click.Context, _: click.Parameter, wanted: bool) -> None:
         context.exit()
 
 
+def remember_context(context: click.Context, _: click.Parameter, name: str | None) -> None:
+    """The callback of `--context`, which may come before or after a command's name."""
+    if name is not None:
+        context.meta[CONTEXT_FLAG] = name
+
+
 def _write_everything() -> None:
-    """Letters that the terminal's encoding does not have are written as escapes: messages may hold any."""
+    """Escape characters that the terminal's encoding lacks: messages may contain any."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 
@@ -88,29 +115,48 @@ def _write_everything() -> None:
 main = LazyGroup(
     name="trimq",
     callback=_write_everything,
-    help="trimq: a message broker that speaks RocketMQ's protocol. Try `trimq standalone`, then `trimq send`.",
-    entries={
-        "standalone": CommandEntry("trimq.cli.standalone:command", "Run name server and broker in one process."),
-        "console": CommandEntry("trimq.cli.console:command", "Look at a cluster in a browser, and change it there."),
-        "send": CommandEntry("trimq.cli.send:command", "Send messages: arguments, or lines from standard input."),
-        "consume": CommandEntry("trimq.cli.consume:command", "Print messages as they come."),
-        "bench": CommandEntry("trimq.cli.bench:bench", "Measure throughput and latency."),
-        "doctor": CommandEntry("trimq.cli.doctor:doctor", "Look for what is wrong with a cluster, and say what to do."),
-        "drill": CommandEntry(
-            "trimq.cli.drill:drill", "Break a local cluster under load and check that nothing was lost."
-        ),
-        "backup": CommandEntry(
-            "trimq.cli.backup:backup", "Save messages, topics, groups and offsets of a cluster to files."
-        ),
-        "restore": CommandEntry("trimq.cli.backup:restore", "Bring a backup into an empty cluster."),
-        "mirror": CommandEntry("trimq.cli.backup:mirror", "Copy a running cluster into another one until the switch."),
-        "account": CommandEntry("trimq.cli.account:account", "Accounts: who may log in, and do what."),
-        "certs": CommandEntry("trimq.cli.certs:certs", "Make certificates for TLS."),
-        "admin": CommandEntry("trimq.cli.admin:command", "Look at a cluster and change it."),
+    context_settings={"help_option_names": ["-h", "--help"]},
+    help="A message broker that speaks RocketMQ's protocols. To try it, run `trimq standalone`, then `trimq send`.",
+    epilog="Commands connect to the name server in -n HOST:PORT, else in NAMESRV_ADDR, else in the current context,"
+    " else to 127.0.0.1:9876. Every command has -h.",
+    sections={
+        "Run": {
+            "standalone": CommandEntry(
+                "trimq.cli.standalone:command", "Run a name server and a broker in one process."
+            ),
+            "console": CommandEntry("trimq.cli.console:command", "Run the web console."),
+        },
+        "Send and receive": {
+            "send": CommandEntry("trimq.cli.send:command", "Send messages from arguments, files or standard input."),
+            "consume": CommandEntry("trimq.cli.consume:command", "Print messages as they arrive."),
+        },
+        "Manage": {
+            "account": CommandEntry("trimq.cli.account:account", "Accounts: logins, rights, secrets."),
+            "context": CommandEntry("trimq.cli.context:context", "Saved connections: address, login and CA."),
+            "certs": CommandEntry("trimq.cli.certs:certs", "Create TLS certificates."),
+        },
+        "Diagnose": {
+            "doctor": CommandEntry("trimq.cli.doctor:doctor", "Find problems in a cluster, and suggest what to do."),
+            "bench": CommandEntry("trimq.cli.bench:bench", "Measure throughput and latency."),
+            "drill": CommandEntry(
+                "trimq.cli.drill:drill", "Break a local cluster under load; check for lost messages."
+            ),
+        },
+        "Back up and migrate": {
+            "backup": CommandEntry("trimq.cli.backup:backup", "Save messages, topics, groups and offsets to files."),
+            "restore": CommandEntry("trimq.cli.backup:restore", "Load a backup into an empty cluster."),
+            "mirror": CommandEntry("trimq.cli.backup:mirror", "Copy a running cluster into another, continuously."),
+        },
+        "For users of RocketMQ's mqadmin": {
+            "admin": CommandEntry("trimq.cli.admin:command", "Its commands and options: topicList, updateTopic, ..."),
+        },
     },
     params=[
         click.Option(
+            ["--context"], metavar="NAME", expose_value=False, callback=remember_context, help="Use a saved context."
+        ),
+        click.Option(
             ["--version"], is_flag=True, expose_value=False, is_eager=True, callback=_version, help="Show the version."
-        )
+        ),
     ],
 )

@@ -11,13 +11,14 @@ from __future__ import annotations
 
 import sys
 from base64 import b64encode
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import click
 
+from trimq.cli.connection import namesrv_option
 from trimq.escape import escape, safe_json
 
 if TYPE_CHECKING:
@@ -26,10 +27,12 @@ if TYPE_CHECKING:
 __all__ = [
     "INTERRUPTED",
     "body_fields",
+    "confirm",
     "echo",
     "fail",
     "json_option",
     "namesrv_option",
+    "print_fields",
     "print_json",
     "print_table",
     "progress",
@@ -37,24 +40,14 @@ __all__ = [
     "read_time",
     "run_async",
     "with_client",
+    "yes_option",
 ]
 
 
 T = TypeVar("T")
 
-DEFAULT_NAMESRV = "127.0.0.1:9876"
-
-namesrv_option: Callable[[Any], Any] = click.option(
-    "-n",
-    "--namesrv",
-    envvar="NAMESRV_ADDR",
-    default=DEFAULT_NAMESRV,
-    show_default=True,
-    show_envvar=True,
-    metavar="HOST:PORT[;HOST:PORT...]",
-    help="Name server(s).",
-)
 json_option: Callable[[Any], Any] = click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+yes_option: Callable[[Any], Any] = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 
 INTERRUPTED = 130
 
@@ -75,6 +68,14 @@ def body_fields(body: bytes) -> dict[str, str]:
 def print_json(value: object) -> None:
     """One JSON document on standard output."""
     click.echo(safe_json(value, indent=2 if sys.stdout.isatty() else None))
+
+
+def print_fields(fields: Mapping[str, object]) -> None:
+    """One aligned `name: value` line for each field that has a value."""
+    shown = {name: value for name, value in fields.items() if value not in (None, "")}
+    width = max(map(len, shown), default=0) + 1
+    for name, value in shown.items():
+        echo(f"{name + ':':<{width}} {('yes' if value else 'no') if isinstance(value, bool) else value}")
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str = "") -> None:
@@ -164,6 +165,28 @@ def fail(message: str, status: int = 1) -> NoReturn:
     """Print one line on standard error and end the command."""
     echo(f"trimq: {message}", err=True)
     sys.exit(status)
+
+
+def confirm(question: str, *consequences: str) -> None:
+    """Ask before a destructive action, and end the command unless the answer is yes.
+
+    Piped input is never taken for an answer: it may be meant for another command of a script.
+    """
+    if consequences:
+        echo(*consequences, err=True)
+    if not _interactive():
+        fail("nothing was changed: there is no terminal to ask for confirmation, so add --yes")
+    try:
+        confirmed = click.confirm(escape(question), err=True)
+    except click.Abort:
+        click.echo(err=True)
+        fail("nothing was changed", INTERRUPTED)
+    if not confirmed:
+        fail("nothing was changed")
+
+
+def _interactive() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
 
 
 def read_properties(texts: Iterable[str], option: str) -> dict[str, str]:

@@ -59,120 +59,122 @@ def _with_bare_flags(found: click.Command, words: list[str]) -> list[str]:
 
 command = _Admin(
     name="admin",
-    help="Look at a cluster and change it. Names and options are those of mqadmin; every command has --json.",
-    entries={
-        "clusterList": CommandEntry(
-            "trimq.cli.admin.broker:cluster_list", "Brokers, who leads, how far each replica is."
-        ),
-        "topicList": CommandEntry("trimq.cli.admin.topic:topic_list", "All topics and where they are."),
-        "topicRoute": CommandEntry("trimq.cli.admin.topic:topic_route", "Brokers and queues of one topic."),
-        "updateTopic": CommandEntry("trimq.cli.admin.topic:update_topic", "Create a topic or change its queues."),
-        "updateTopicPerm": CommandEntry(
-            "trimq.cli.admin.topic:update_perm", "Say whether a topic may be read and written."
-        ),
-        "deleteTopic": CommandEntry("trimq.cli.admin.topic:delete_topic", "Delete a topic and its messages."),
-        "purgeTopic": CommandEntry("trimq.cli.admin.topic:purge_topic", "Delete the messages of a topic, which stays."),
-        "topicRetention": CommandEntry("trimq.cli.admin.topic:topic_retention", "How long and how much a topic keeps."),
-        "topicStatus": CommandEntry(
-            "trimq.cli.admin.topic:topic_status", "Offsets of each queue, and the last message's time."
-        ),
-        "topicClusterList": CommandEntry("trimq.cli.admin.topic:topic_clusters", "The clusters that have a topic."),
-        "allocateMQ": CommandEntry(
-            "trimq.cli.admin.topic:allocate", "Which consumer would get which queues of a topic."
-        ),
-        "brokerStatus": CommandEntry("trimq.cli.admin.broker:broker_status", "Figures of each replica."),
-        "getBrokerConfig": CommandEntry(
-            "trimq.cli.admin.broker:get_config", "The configuration in force at each replica."
-        ),
-        "updateBrokerConfig": CommandEntry(
-            "trimq.cli.admin.broker:update_config", "Change one key of running brokers."
-        ),
-        "haStatus": CommandEntry("trimq.cli.admin.broker:ha_status", "How far replicas follow their leader."),
-        "getBrokerEpoch": CommandEntry("trimq.cli.admin.broker:epochs", "The terms of each replica's log."),
-        "getNamesrvConfig": CommandEntry(
-            "trimq.cli.admin.broker:get_namesrv_config", "The configuration of a name server."
-        ),
-        "wipeWritePerm": CommandEntry(
-            "trimq.cli.admin.broker:wipe_write", "Have producers send nothing more to a broker."
-        ),
-        "addWritePerm": CommandEntry("trimq.cli.admin.broker:add_write", "Let producers send to a broker again."),
-        "deleteExpiredCommitLog": CommandEntry("trimq.cli.admin.broker:delete_expired", "Delete now what has expired."),
-        "cleanExpiredCQ": CommandEntry(
-            "trimq.cli.admin.broker:clean_queues", "For RocketMQ's brokers: expired queue files."
-        ),
-        "cleanUnusedTopic": CommandEntry(
-            "trimq.cli.admin.broker:clean_topics", "For RocketMQ's brokers: deleted topics' files."
-        ),
-        "statsAll": CommandEntry(
-            "trimq.cli.admin.consumer:stats_all", "What came and went, by topic and consumer group."
-        ),
-        "brokerConsumeStats": CommandEntry(
-            "trimq.cli.admin.consumer:broker_consume_stats", "Consumer groups that are late."
-        ),
-        "consumerProgress": CommandEntry(
-            "trimq.cli.admin.consumer:consumer_progress", "How far consumer groups are behind."
-        ),
-        "consumerConnection": CommandEntry(
-            "trimq.cli.admin.connections:consumer_connection", "Connected members of a consumer group."
-        ),
-        "producerConnection": CommandEntry(
-            "trimq.cli.admin.connections:producer_connection", "Connected members of a producer group."
-        ),
-        "consumerStatus": CommandEntry(
-            "trimq.cli.admin.connections:consumer_status", "What members of a consumer group say of themselves."
-        ),
-        "producer": CommandEntry("trimq.cli.admin.connections:producers", "All producer groups and their members."),
-        "getConsumerConfig": CommandEntry("trimq.cli.admin.consumer:group_config", "The settings of a consumer group."),
-        "updateSubGroup": CommandEntry(
-            "trimq.cli.admin.consumer:update_group", "Create a consumer group or change it."
-        ),
-        "deleteSubGroup": CommandEntry("trimq.cli.admin.consumer:delete_group", "Delete a consumer group."),
-        "resetOffsetByTime": CommandEntry("trimq.cli.admin.consumer:reset_by_time", "Have a group go on from a time."),
-        "skipAccumulatedMessage": CommandEntry("trimq.cli.admin.consumer:skip", "Skip what a group has not consumed."),
-        "cloneGroupOffset": CommandEntry(
-            "trimq.cli.admin.consumer:clone", "Have a group stand where another one stands."
-        ),
-        "consumer": CommandEntry(
-            "trimq.cli.admin.consumer:consumer", "Offsets of a group: reset, skip, clone, where, history, replay."
-        ),
-        "message": CommandEntry("trimq.cli.admin.message:message", "Messages: show, find, track, consume again."),
-        "sendMessage": CommandEntry("trimq.cli.admin.message:send_message", "Send one message."),
-        "queryMsgById": CommandEntry("trimq.cli.admin.message:query_by_id", "One message, and who has consumed it."),
-        "queryMsgByUniqueKey": CommandEntry(
-            "trimq.cli.admin.message:query_by_unique_key", "The same, by its unique id."
-        ),
-        "queryMsgByKey": CommandEntry("trimq.cli.admin.message:query_by_key", "Messages with a business key."),
-        "queryMsgByOffset": CommandEntry(
-            "trimq.cli.admin.message:query_by_offset", "The message at one place of a queue."
-        ),
-        "queryMsgTraceById": CommandEntry(
-            "trimq.cli.admin.message:trace", "Who sent a message, who got it, how long it took."
-        ),
-        "printMsg": CommandEntry(
-            "trimq.cli.admin.browse:print_topic", "The messages of a topic, in the order of their times."
-        ),
-        "printMsgByQueue": CommandEntry("trimq.cli.admin.browse:print_queue", "The messages of one queue."),
-        "consumeMessage": CommandEntry(
-            "trimq.cli.admin.browse:read_some", "Some messages from one place of a topic on."
-        ),
-        "queryCq": CommandEntry("trimq.cli.admin.browse:index", "What a queue's index has of its messages."),
-        "checkMsgSendRT": CommandEntry("trimq.cli.admin.browse:send_time", "How long sends to a topic take."),
-        "clusterRT": CommandEntry("trimq.cli.admin.browse:cluster_time", "How long sends to each broker take."),
-        "consumerGroupList": CommandEntry("trimq.cli.admin.consumer:list_groups", "All consumer groups."),
-        "topic": CommandEntry(
-            "trimq.cli.admin.spread:topic", "Logical queues: create, spread over replica groups, move."
-        ),
-        "group": CommandEntry(
-            "trimq.cli.admin.group:command", "Replica groups: members, leaders, new groups, strategy."
-        ),
-        "diverged": CommandEntry(
-            "trimq.cli.admin.diverged:diverged", "Messages that a group lost and a replica saved."
-        ),
-        "dlq": CommandEntry("trimq.cli.admin.dlq:dlq", "Dead letters: list, show, redrive, edit."),
-        "cut": CommandEntry(
-            "trimq.cli.admin.consumer:cut", "Named places in the log: create, list, show, replay, delete."
-        ),
-        "schedule": CommandEntry("trimq.cli.admin.message:schedule", "Repeating messages: set, list, cancel."),
-        "timer": CommandEntry("trimq.cli.admin.message:timer", "Messages that wait for their time: list, cancel."),
+    help="The commands and options of RocketMQ's mqadmin. Each also takes --json.",
+    sections={
+        "mqadmin: topics": {
+            "topicList": CommandEntry("trimq.cli.admin.topic:topic_list", "List all topics."),
+            "topicStatus": CommandEntry("trimq.cli.admin.topic:topic_status", "Show the offsets of each queue."),
+            "topicRoute": CommandEntry("trimq.cli.admin.topic:topic_route", "Show a topic's brokers and queues."),
+            "topicClusterList": CommandEntry(
+                "trimq.cli.admin.topic:topic_clusters", "List the clusters that have a topic."
+            ),
+            "statsAll": CommandEntry("trimq.cli.admin.consumer:stats_all", "Show rates by topic and consumer group."),
+            "updateTopic": CommandEntry("trimq.cli.admin.topic:update_topic", "Create a topic, or change its queues."),
+            "updateTopicPerm": CommandEntry("trimq.cli.admin.topic:update_perm", "Allow or forbid reads and writes."),
+            "deleteTopic": CommandEntry("trimq.cli.admin.topic:delete_topic", "Delete a topic and its messages."),
+            "allocateMQ": CommandEntry("trimq.cli.admin.topic:allocate", "Show which consumer would get which queues."),
+        },
+        "mqadmin: consumers and producers": {
+            "consumerProgress": CommandEntry(
+                "trimq.cli.admin.consumer:consumer_progress", "Show the lag of consumer groups."
+            ),
+            "brokerConsumeStats": CommandEntry(
+                "trimq.cli.admin.consumer:broker_consume_stats", "Show the lag in each queue of a broker."
+            ),
+            "consumerConnection": CommandEntry(
+                "trimq.cli.admin.connections:consumer_connection", "List a consumer group's members."
+            ),
+            "consumerStatus": CommandEntry(
+                "trimq.cli.admin.connections:consumer_status", "Show the state that each member reports."
+            ),
+            "getConsumerConfig": CommandEntry(
+                "trimq.cli.admin.consumer:group_config", "Show a consumer group's settings."
+            ),
+            "updateSubGroup": CommandEntry(
+                "trimq.cli.admin.consumer:update_group", "Create or change a consumer group."
+            ),
+            "deleteSubGroup": CommandEntry("trimq.cli.admin.consumer:delete_group", "Delete a consumer group."),
+            "resetOffsetByTime": CommandEntry(
+                "trimq.cli.admin.consumer:reset_by_time", "Move a consumer group to a time."
+            ),
+            "skipAccumulatedMessage": CommandEntry("trimq.cli.admin.consumer:skip", "Skip a consumer group's backlog."),
+            "cloneGroupOffset": CommandEntry(
+                "trimq.cli.admin.consumer:clone", "Copy offsets to another consumer group."
+            ),
+            "producer": CommandEntry(
+                "trimq.cli.admin.connections:producers", "List producer groups and their members."
+            ),
+            "producerConnection": CommandEntry(
+                "trimq.cli.admin.connections:producer_connection", "List a producer group's members."
+            ),
+        },
+        "mqadmin: messages": {
+            "sendMessage": CommandEntry("trimq.cli.admin.message:send_message", "Send one message."),
+            "queryMsgById": CommandEntry("trimq.cli.admin.message:query_by_id", "Show a message, and who consumed it."),
+            "queryMsgByUniqueKey": CommandEntry(
+                "trimq.cli.admin.message:query_by_unique_key", "The same, by its unique id."
+            ),
+            "queryMsgByKey": CommandEntry("trimq.cli.admin.message:query_by_key", "Find messages by key."),
+            "queryMsgByOffset": CommandEntry(
+                "trimq.cli.admin.message:query_by_offset", "Show the message at an offset."
+            ),
+            "queryMsgTraceById": CommandEntry("trimq.cli.admin.message:trace", "Show a message's trace."),
+            "printMsg": CommandEntry("trimq.cli.admin.browse:print_topic", "Print a topic's messages, in time order."),
+            "printMsgByQueue": CommandEntry("trimq.cli.admin.browse:print_queue", "Print one queue's messages."),
+            "consumeMessage": CommandEntry(
+                "trimq.cli.admin.browse:read_some", "Print some messages, from a time or offset."
+            ),
+            "queryCq": CommandEntry("trimq.cli.admin.browse:index", "Show a queue's index."),
+        },
+        "mqadmin: brokers": {
+            "clusterList": CommandEntry(
+                "trimq.cli.admin.broker:cluster_list", "List brokers, their roles and progress."
+            ),
+            "brokerStatus": CommandEntry("trimq.cli.admin.broker:broker_status", "Show each replica's statistics."),
+            "haStatus": CommandEntry("trimq.cli.admin.broker:ha_status", "Show replication lag."),
+            "getBrokerEpoch": CommandEntry("trimq.cli.admin.broker:epochs", "Show the terms of each replica's log."),
+            "getBrokerConfig": CommandEntry("trimq.cli.admin.broker:get_config", "Show each replica's configuration."),
+            "updateBrokerConfig": CommandEntry(
+                "trimq.cli.admin.broker:update_config", "Change a setting of running brokers."
+            ),
+            "getNamesrvConfig": CommandEntry(
+                "trimq.cli.admin.broker:get_namesrv_config", "Show a name server's configuration."
+            ),
+            "wipeWritePerm": CommandEntry(
+                "trimq.cli.admin.broker:wipe_write", "Stop producers from sending to a broker."
+            ),
+            "addWritePerm": CommandEntry("trimq.cli.admin.broker:add_write", "Let producers send to a broker again."),
+            "checkMsgSendRT": CommandEntry("trimq.cli.admin.browse:send_time", "Measure send latency for a topic."),
+            "clusterRT": CommandEntry("trimq.cli.admin.browse:cluster_time", "Measure send latency for each broker."),
+            "deleteExpiredCommitLog": CommandEntry(
+                "trimq.cli.admin.broker:delete_expired", "Delete expired log segments now."
+            ),
+            "cleanExpiredCQ": CommandEntry(
+                "trimq.cli.admin.broker:clean_queues", "Delete expired queue files (Apache's brokers)."
+            ),
+            "cleanUnusedTopic": CommandEntry(
+                "trimq.cli.admin.broker:clean_topics", "Delete unused topics' files (Apache's brokers)."
+            ),
+        },
+        "Not in mqadmin": {
+            "consumerGroupList": CommandEntry("trimq.cli.admin.consumer:list_groups", "List all consumer groups."),
+            "purgeTopic": CommandEntry(
+                "trimq.cli.admin.topic:purge_topic", "Delete a topic's messages, but keep the topic."
+            ),
+            "topicRetention": CommandEntry("trimq.cli.admin.topic:topic_retention", "Show or set a topic's retention."),
+            "topic": CommandEntry("trimq.cli.admin.spread:topic", "Logical queues: spread, move."),
+            "consumer": CommandEntry(
+                "trimq.cli.admin.consumer:consumer", "Offsets: reset, skip, clone, history, replay."
+            ),
+            "message": CommandEntry("trimq.cli.admin.message:message", "Messages: show, find, track, trace, consume."),
+            "dlq": CommandEntry("trimq.cli.admin.dlq:dlq", "Dead letters: list, show, redrive, edit."),
+            "timer": CommandEntry("trimq.cli.admin.message:timer", "Delayed messages: list, cancel."),
+            "schedule": CommandEntry("trimq.cli.admin.message:schedule", "Cron schedules: set, list, cancel."),
+            "cut": CommandEntry("trimq.cli.admin.consumer:cut", "Named points in the log: create, list, replay."),
+            "group": CommandEntry("trimq.cli.admin.group:command", "Replica groups: members, leaders, strategy."),
+            "diverged": CommandEntry(
+                "trimq.cli.admin.diverged:diverged", "Messages that a replica group lost: list, resend."
+            ),
+        },
     },
 )

@@ -1,0 +1,110 @@
+"""Which cluster a command connects to, and as whom: a flag, else the environment, else the current context.
+
+The library reads the login and the CA from the environment, so a context's are exported while the command runs.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import click
+
+from trimq.cli import CONTEXT_FLAG, remember_context
+from trimq.cli.contexts_file import Contexts, path
+from trimq.errors import BadInput
+from trimq.escape import escape
+
+__all__ = ["Connection", "namesrv_option", "resolve", "target"]
+
+DEFAULT_NAMESRV = "127.0.0.1:9876"
+_CONNECTION = "trimq.connection"
+
+
+@dataclass(frozen=True, slots=True)
+class Connection:
+    namesrv: str
+    context: str = ""
+    """The context that the address belongs to, if any."""
+    exports: Mapping[str, str] = field(default_factory=dict, repr=False)
+
+
+def resolve(namesrv: str | None, named: str | None, environment: Mapping[str, str], contexts: Contexts) -> Connection:
+    """Combine the flags `-n` and `--context` with the environment and the saved contexts. Raises `BadInput`."""
+    if namesrv is None and named is None:
+        namesrv = environment.get("NAMESRV_ADDR") or None
+    name = named if named is not None else environment.get("TRIMQ_CONTEXT") or contexts.current
+    if named is None and not name:
+        return Connection(DEFAULT_NAMESRV if namesrv is None else namesrv)
+    context = contexts.get(name)
+    same_cluster = namesrv is None or _overlap(namesrv, context.namesrv)
+    login = {"TRIMQ_USER": context.user, "TRIMQ_SECRET": context.secret} if context.user else {}
+    ca = {"TRIMQ_CA": context.ca} if context.ca else {}
+    if named is not None:  # a flag outranks the environment
+        exports = login | ca
+    elif same_cluster:
+        exports = {} if environment.get("TRIMQ_USER") or environment.get("TRIMQ_SECRET") else login
+        exports |= {} if environment.get("TRIMQ_CA") else ca
+    else:  # another cluster must not get this one's login
+        exports = {}
+    return Connection(context.namesrv if namesrv is None else namesrv, name if same_cluster else "", exports)
+
+
+def _overlap(one: str, other: str) -> bool:
+    from trimq.typed_values import name_servers
+
+    return not set(name_servers(one)).isdisjoint(name_servers(other))
+
+
+@contextmanager
+def _exported(variables: Mapping[str, str]) -> Iterator[None]:
+    previous = {name: os.environ.get(name) for name in variables}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name, value in previous.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
+
+
+def _connect(ctx: click.Context, _: click.Parameter, namesrv: str | None) -> str | None:
+    if ctx.resilient_parsing:  # shell completion
+        return namesrv
+    try:
+        connection = resolve(namesrv, ctx.meta.get(CONTEXT_FLAG), os.environ, Contexts.load())
+    except BadInput as error:
+        click.echo(escape(f"trimq: {error}"), err=True)
+        ctx.exit(1)
+    if "TRIMQ_SECRET" in connection.exports and os.name == "posix" and path().stat().st_mode & 0o077:
+        click.echo(escape(f"warning: other users can access {path()}, which has secrets: chmod 600 it"), err=True)
+    ctx.meta[_CONNECTION] = connection
+    ctx.find_root().with_resource(_exported(connection.exports))
+    return connection.namesrv
+
+
+def namesrv_option(command: Callable[..., Any]) -> Any:  # Any: as click's own decorators
+    """Add `-n` and `--context`. The command gets the resulting address as `namesrv`."""
+    context = click.option(
+        "--context",
+        metavar="NAME",
+        is_eager=True,
+        expose_value=False,
+        callback=remember_context,
+        help="Use a saved context.",
+    )
+    namesrv = click.option(
+        "-n", "--namesrv", metavar="HOST:PORT", callback=_connect, help="Name server; separate several with ';'."
+    )
+    return namesrv(context(command))
+
+
+def target() -> str:
+    """The cluster of the running command, as a confirmation names it."""
+    connection: Connection = click.get_current_context().meta[_CONNECTION]
+    return f"{connection.context} ({connection.namesrv})" if connection.context else connection.namesrv
