@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import errno
 import os
-import resource
 import socket
 import sys
 import time
@@ -32,6 +31,7 @@ import sniffio
 import trio
 
 from trimq.env import Stream, StreamHandler, TaskStatus
+from trimq.platform import SOCKETS_ARE_FILES, raise_open_files_limit, write_parts
 
 __all__ = ["HOST_DEAD_S", "AnyioNetwork", "SystemClock", "TrioNetwork", "address_text", "connection_limit"]
 
@@ -59,13 +59,8 @@ def connection_limit(reserve: int = 512, most: int = 10_000) -> int:
     Raises the soft limit of descriptors to the hard one first: the usual soft limit of 1,024 is for programs that use
     `select`.
     """
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-        soft = hard
-    except (OSError, ValueError):
-        pass
-    if soft == resource.RLIM_INFINITY:
+    soft = raise_open_files_limit()
+    if soft is None:
         return most
     return max(min(most, soft - reserve), soft // 4, 1)
 
@@ -95,12 +90,8 @@ def _tune(sock: _HasOptions) -> None:
         return
 
 
-class TrioStream:
-    """A Trio stream that knows its addresses and raises `OSError` when the link is gone.
-
-    It receives by waiting first: Trio's own way tries first, and whoever has read all that was there pays each time
-    for a call that finds nothing, an exception that says so, and a pass of the scheduler when it found something.
-    """
+class PortableTrioStream:
+    """A Trio stream that knows its addresses and raises `OSError` when the connection is lost."""
 
     __slots__ = ("_socket", "_stream", "local", "peer")
 
@@ -115,6 +106,31 @@ class TrioStream:
             pass
 
     async def receive_some(self, max_bytes: int) -> bytes:
+        try:
+            return await self._stream.receive_some(max_bytes)
+        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise _lost(error) from error
+
+    async def send_all(self, data: bytes) -> None:
+        try:
+            await self._stream.send_all(data)
+        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
+            raise _lost(error) from error
+
+    async def aclose(self) -> None:
+        self._socket.close()
+
+
+class TrioStream(PortableTrioStream):
+    """The faster stream for POSIX, which uses the socket's file descriptor.
+
+    It waits before it reads. Trio reads first, which costs a reader that has drained the socket a failed system call
+    and an exception each time, or a pass of the scheduler when there is data.
+    """
+
+    __slots__ = ()
+
+    async def receive_some(self, max_bytes: int) -> bytes:
         while (fd := self._socket.fileno()) >= 0:
             try:
                 await trio.lowlevel.wait_readable(fd)
@@ -127,12 +143,6 @@ class TrioStream:
                     pass
         raise ConnectionError("connection closed")
 
-    async def send_all(self, data: bytes) -> None:
-        try:
-            await self._stream.send_all(data)
-        except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
-            raise _lost(error) from error
-
     def send_now(self, data: bytes) -> int:
         """See `trimq.env.Prompt`."""
         try:
@@ -143,12 +153,12 @@ class TrioStream:
     def send_parts_now(self, parts: Sequence[bytes | memoryview]) -> int:
         """`send_now` without joining the parts first."""
         try:
-            return os.writev(self._socket.fileno(), parts)
+            return write_parts(self._socket.fileno(), parts)
         except OSError:  # also: more parts than one call takes
             return 0
 
-    async def aclose(self) -> None:
-        self._socket.close()
+
+_wrap = TrioStream if SOCKETS_ARE_FILES else PortableTrioStream
 
 
 def _read(fd: int, max_bytes: int) -> bytes:
@@ -240,7 +250,7 @@ class TrioNetwork:
                 raise ConnectionRefusedError(errno.ECONNREFUSED, f"{host}:{port} refuses connections") from error
             raise
         _tune(stream.socket)
-        return TrioStream(stream)
+        return _wrap(stream)
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
         with _naming(host):
@@ -255,7 +265,7 @@ class TrioNetwork:
             _tune(each.socket)  # what it accepts has the same options
 
         async def handle(stream: trio.SocketStream) -> None:
-            await handler(TrioStream(stream))
+            await handler(_wrap(stream))
 
         bound: int = listeners[0].socket.getsockname()[1]
         async with trio.open_nursery() as nursery:
