@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import signal
 import sys
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
-from datetime import UTC, datetime
+from contextlib import nullcontext
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING
 
 import click
 
-from trimq.cli.output import body_fields, echo, fail, namesrv_option, progress, read_time, run_async
-from trimq.escape import safe_json
+from trimq.cli.message_json import format_line
+from trimq.cli.output import cancel_on_signal, echo, fail, namesrv_option, progress, read_time, run_async
 
 if TYPE_CHECKING:
     import trimq
@@ -25,22 +22,22 @@ __all__ = ["command"]
 @click.command("consume")
 @click.argument("topic")
 @namesrv_option
-@click.option("-g", "--group", help="Consumer group: messages are shared in it and its progress is kept.")
+@click.option("-g", "--group", help="Consume as a member of this consumer group.")
 @click.option("-t", "--tag", default="*", help="Only these tags, as in 'paid || sent'.")
-@click.option("--sql", help='Only what this SQL92 condition over properties wants, as in "price > 10".')
-@click.option("--key", help="Only messages with this business key (without a group only).")
+@click.option("--sql", help='Only messages that match, as in "price > 10" (SQL92).')
+@click.option("--key", help="Only messages with this key. Not with --group.")
 @click.option(
     "--from",
     "start",
     default=None,
     metavar="first|last|TIME",
-    help="Where to begin; TIME as 2031-05-01T12:00, or 90m for so long ago. Default: first; with a new group: last.",
+    help="Where to start. TIME is like 2031-05-01T12:00, or 90m (ago).  [default: first; for a new group, last]",
 )
-@click.option("--until", metavar="TIME", help="Stop at messages stored at or after TIME (without a group only).")
-@click.option("--count", type=click.IntRange(1), help="Stop after so many messages.")
-@click.option("--seconds", type=click.FloatRange(0.0), help="Stop after so many seconds.")
-@click.option("--no-follow", is_flag=True, help="Stop at the end (without a group only).")
-@click.option("--json", "as_json", is_flag=True, help="One JSON object a line.")
+@click.option("--until", metavar="TIME", help="Stop at this store time. Not with --group.")
+@click.option("--count", type=click.IntRange(1), metavar="N", help="Stop after N messages.")
+@click.option("--seconds", type=click.FloatRange(0.0), metavar="N", help="Stop after N seconds.")
+@click.option("--no-follow", is_flag=True, help="Stop at the end of the topic. Not with --group.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON lines, which send --from-json reads.")
 def command(
     topic: str,
     namesrv: str,
@@ -57,8 +54,8 @@ def command(
 ) -> None:
     """Print the messages of TOPIC.
 
-    Without a group nothing is remembered: the queues are read from --from on. With a group the command is one more
-    consumer of it: printing a message acknowledges it. Then TOPIC may be a pattern, as in 'orders-*'.
+    Without --group it only reads, and no offsets change. With --group it joins that consumer group and acknowledges
+    each message that it prints; TOPIC may then be a pattern, as in 'orders-*'.
     """
     for option, value in (
         ("group", group),
@@ -118,7 +115,7 @@ async def _consume(
     left = math.inf if count is None else count
     with (
         progress("messages", shown=not sys.stdout.isatty()) as moved,
-        _cancel_on_signal() if group else nullcontext(),
+        cancel_on_signal() if group else nullcontext(),
         trio.move_on_after(math.inf if seconds is None else seconds),
     ):
         async with trimq.connect(namesrv) as mq:
@@ -146,39 +143,6 @@ async def _consume(
         raise group_is_down(*down)
 
 
-@contextmanager
-def _cancel_on_signal() -> Iterator[None]:
-    """Cancel the block on SIGTERM or SIGINT, so that offsets are committed, then let the signal take its usual effect.
-
-    A second signal acts at once. Trio's signal receiver could not do that while a full pipe blocks the event loop.
-    """
-    import trio
-
-    scope, token = trio.CancelScope(), trio.lowlevel.current_trio_token()
-    numbers = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
-    previous = {number: handler for number in numbers if (handler := signal.getsignal(number)) != signal.SIG_IGN}
-    received: list[int] = []
-
-    def restore() -> None:
-        for number, handler in previous.items():
-            signal.signal(number, handler)
-
-    def on_signal(number: int, _frame: object) -> None:
-        restore()
-        received.append(number)
-        token.run_sync_soon(scope.cancel)
-
-    for number in previous:
-        signal.signal(number, on_signal)
-    try:
-        with scope:
-            yield
-    finally:
-        restore()
-    if received:
-        signal.raise_signal(received[0])
-
-
 def _position(text: str | None) -> trimq.Start | datetime:
     """First and last as they are; "now" is after the newest message, whatever the clocks of the brokers say."""
     import trimq
@@ -198,23 +162,10 @@ def _tags(text: str) -> str:
 
 
 def _print(message: trimq.Received, as_json: bool, *, with_topic: bool = False) -> None:
-    text = message.body.decode("utf-8", "backslashreplace")
-    if not as_json:
-        tag = f" [{message.tag}]" if message.tag else ""
-        topic = f"{message.topic} " if with_topic else ""
-        echo(f"{topic}{message.queue.group}:{message.queue.id}@{message.offset}{tag} {text}")
+    if as_json:
+        echo(format_line(message))
         return
-    fields = {
-        "id": message.id,
-        "topic": message.topic,
-        "group": message.queue.group,
-        "queue": message.queue.id,
-        "offset": message.offset,
-        "tag": message.tag,
-        "keys": list(message.keys),
-        "properties": dict(message.properties),
-        "attempt": message.attempt,
-        "stored_at": datetime.fromtimestamp(message.stored_ms / 1000, tz=UTC).isoformat(),
-        **body_fields(message.body),
-    }
-    echo(safe_json(fields))
+    text = message.body.decode("utf-8", "backslashreplace")
+    tag = f" [{message.tag}]" if message.tag else ""
+    topic = f"{message.topic} " if with_topic else ""
+    echo(f"{topic}{message.queue.group}:{message.queue.id}@{message.offset}{tag} {text}")

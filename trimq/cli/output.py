@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 __all__ = [
     "INTERRUPTED",
     "body_fields",
+    "cancel_on_signal",
     "confirm",
     "echo",
     "fail",
@@ -235,6 +236,42 @@ def run_async(command: Callable[[], Awaitable[None]]) -> None:
         fail(_line(leaves[0]))
 
 
+@contextmanager
+def cancel_on_signal() -> Iterator[None]:
+    """Cancel the block on SIGTERM or SIGINT, so that it can clean up, then let the signal take its usual effect.
+
+    A second signal acts at once. Trio's signal receiver could not do that while a full pipe blocks the event loop.
+    """
+    import signal
+    import threading
+
+    import trio
+
+    scope, token = trio.CancelScope(), trio.lowlevel.current_trio_token()
+    numbers = (signal.SIGTERM, signal.SIGINT) if threading.current_thread() is threading.main_thread() else ()
+    previous = {number: handler for number in numbers if (handler := signal.getsignal(number)) != signal.SIG_IGN}
+    received: list[int] = []
+
+    def restore() -> None:
+        for number, handler in previous.items():
+            signal.signal(number, handler)
+
+    def on_signal(number: int, _frame: object) -> None:
+        restore()
+        received.append(number)
+        token.run_sync_soon(scope.cancel)
+
+    for number in previous:
+        signal.signal(number, on_signal)
+    try:
+        with scope:
+            yield
+    finally:
+        restore()
+    if received:
+        signal.raise_signal(received[0])
+
+
 def with_client(namesrv: str, call: Callable[[Client], Awaitable[T]]) -> T:
     """The result of one call of the library; an error ends the command as in `run_async`."""
     from trimq.client.client import connect
@@ -258,4 +295,15 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 
 
 def _line(error: BaseException) -> str:
-    return " ".join((str(error) or type(error).__name__).split())
+    """An error as one line. Default advice is for programs, so some errors get other advice here."""
+    from trimq.errors import Busy, NotStored, SendUnknown
+
+    text = str(error)
+    for kind, advice in (
+        (SendUnknown, "it may have been stored: check before you send it again"),
+        (NotStored, "nothing was stored"),
+        (Busy, "try again later"),
+    ):
+        if isinstance(error, kind) and error.advice == kind.default_advice:
+            text = f"{error.message} ({advice})"
+    return " ".join((text or type(error).__name__).split())

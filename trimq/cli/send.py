@@ -1,4 +1,4 @@
-"""`trimq send`: send messages from the command line or from standard input.
+"""`trimq send`: send messages from arguments, a file or standard input.
 
 Messages go out in order, so that a sender who stops in the middle can go on from there. They travel as a stream, in
 windows: after each window every message of it has an answer. When the broker refused part of a window, the window's
@@ -14,15 +14,15 @@ import stat
 import sys
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from functools import partial
-from typing import Any
+from typing import IO, Any
 
 import click
 import trio
 
 import trimq
+from trimq.cli.message_json import is_message, parse_line
 from trimq.cli.output import (
     INTERRUPTED,
     echo,
@@ -34,6 +34,7 @@ from trimq.cli.output import (
     read_properties,
     run_async,
 )
+from trimq.client.encoding import BODY_BYTES_MAX
 from trimq.errors import SendUnknown, TrimqError
 from trimq.typed_text import LineReader
 from trimq.typed_values import Unclear, milliseconds
@@ -52,108 +53,146 @@ READ_BYTES = 1 << 16
 @click.command("send")
 @click.argument("topic")
 @click.argument("bodies", nargs=-1, metavar="[BODY]...")
-@namesrv_option
-@click.option("-t", "--tag", help="Tag to filter by.")
-@click.option("-k", "--key", "keys", multiple=True, help="Business key to look the message up by. Repeatable.")
-@click.option("--order-key", help="Messages with the same order key keep their order.")
-@click.option("--priority", type=click.IntRange(0), help="Higher ones are popped first, in a topic of that type.")
-@click.option("-p", "--property", "properties", multiple=True, metavar="NAME=VALUE", help="Own property. Repeatable.")
-@click.option("--ttl", metavar="TIME", help="Time to live, as in 30s or 2h: after it a message is not delivered.")
-@click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Send everything so many times.")
-@click.option("--timeout", type=click.FloatRange(0.01), default=10.0, show_default=True, help="Seconds, per message.")
+@click.option("-f", "--file", type=click.File("rb"), metavar="PATH", help="Send this file as one message; - for stdin.")
+@click.option("--lines", is_flag=True, help="With --file: send each line as a message.")
+@click.option("--from-json", is_flag=True, help="The input is the output of trimq consume --json.")
+@click.option("-t", "--tag", help="A tag, by which consumers can filter.")
+@click.option("-k", "--key", "keys", multiple=True, help="A key to search for the message by. Repeatable.")
+@click.option("--order-key", help="Messages with the same order key stay in order.")
+@click.option("--priority", type=click.IntRange(0), metavar="N", help="In a priority topic, higher ones come first.")
+@click.option("-p", "--property", "properties", multiple=True, metavar="NAME=VALUE", help="A property. Repeatable.")
+@click.option("--delay", metavar="DURATION", help="Deliver it later, as in 30s or 2h.")
+@click.option("--ttl", metavar="DURATION", help="Time to live: do not deliver it after that.")
+@click.option("--count", type=click.IntRange(1), default=1, metavar="N", help="Send everything N times.")
 @click.option(
-    "--encoding", metavar="NAME", help="Of standard input, as in gbk; else UTF-8, or what its first bytes say."
+    "--timeout", type=click.FloatRange(0.01), default=10.0, show_default=True, metavar="SECONDS", help="Per message."
 )
+@click.option("--encoding", metavar="NAME", help="Of input lines, as in gbk.  [default: UTF-8]")
+@namesrv_option
 @json_option
 def command(
     topic: str,
     bodies: tuple[str, ...],
+    file: IO[bytes] | None,
+    lines: bool,
+    from_json: bool,
     namesrv: str,
-    tag: str | None,
-    keys: tuple[str, ...],
-    order_key: str | None,
-    priority: int | None,
     properties: tuple[str, ...],
+    delay: str | None,
     ttl: str | None,
     count: int,
     timeout: float,
     encoding: str | None,
     as_json: bool,
+    **fields: Any,
 ) -> None:
-    """Send messages to TOPIC: each BODY is one; without any, each line of standard input that is not blank.
+    """Send messages to TOPIC: each BODY, a file, or else each non-empty line of standard input.
 
-    The exit status is 0 only when every message is stored. At a line that cannot be stored, and at Ctrl-C, it says from
-    which line on to send the rest.
+    The exit status is 0 only if every message is stored. After an error or Ctrl-C, it prints the line to resume from.
+
+    \b
+    Examples:
+      trimq send orders '{"id": 7}' --key 7 --delay 10m
+      trimq send images --file logo.png
+      trimq consume orders --json --no-follow | trimq send copy --from-json
     """
+    if bodies and (file is not None or lines or from_json):
+        fail("BODY cannot be combined with --file, --lines or --from-json", 2)
+    contents = [body.encode("utf-8", "surrogateescape") for body in bodies]
+    if file is not None and not lines and not from_json:
+        if encoding is not None:
+            fail("--encoding needs --lines: without it, the file is sent byte for byte", 2)
+        contents = [_read_body(file)]
     if encoding is not None:
         try:
             codecs.lookup(encoding)
         except LookupError:
             fail(f"--encoding {encoding}: Python knows no such encoding; gbk, shift_jis and cp1252 are some", 2)
+    if not contents and count > 1:
+        fail("--count needs a BODY: input lines can be read only once", 2)
     own = read_properties(properties, "--property")
-    if not bodies and sys.stdin.isatty():
-        echo("one message a line, Ctrl-D ends", err=True)
-    if not bodies and count > 1:
-        fail("--count needs a BODY: standard input can be read only once", 2)
-    fields: dict[str, Any] = {"tag": tag, "keys": keys, "order_key": order_key, "priority": priority, "properties": own}
-    if ttl is not None:
-        try:
-            fields["ttl"] = timedelta(milliseconds=milliseconds(ttl))
-        except (Unclear, OverflowError):
-            fail(f"--ttl {ttl}: give a time with its unit, such as 30s, 10m, 2h or 1d", 2)
-    run_async(partial(_send, topic, bodies, namesrv, fields, count, timeout, encoding or "", as_json))
+    fields |= {"delay": _duration(delay, "--delay"), "ttl": _duration(ttl, "--ttl")}
+    given = {name: value for name, value in fields.items() if value not in (None, ())}
+
+    def make(data: bytes) -> trimq.Message:
+        if not from_json:
+            return trimq.Message(topic=topic, body=data, properties=own, **given)
+        message = parse_line(data, topic)
+        return replace(message, properties={**message.properties, **own}, **given)
+
+    async def run() -> None:
+        async with trimq.connect(namesrv, default_timeout=timeout) as mq, mq.producer() as producer:
+            if contents and len(contents) * count <= SHOWN_MAX:
+                await _send_each(producer, [make(content) for content in contents * count], delay, as_json)
+                return
+            began, tally = trio.current_time(), Tally("message" if contents else "line")
+            if contents:
+                with progress("sending", len(contents) * count) as moved:
+                    await send_all(producer, make, repeated(contents, count, moved), tally)
+            else:
+                await _send_lines(producer, make, (file or sys.stdin).fileno(), encoding or "", tally)
+            took = trio.current_time() - began
+        if as_json:
+            print_json({"topic": topic, "stored": tally.stored, "seconds": round(took, 3)})
+        else:
+            skipped = f"; {tally.blank} blank lines left out" if tally.blank else ""
+            echo(f"{tally.stored} messages stored in {topic} within {took:.2f} s{skipped}")
+        if not contents and not from_json:
+            _warn_about_input(tally, converted=bool(encoding))
+        if not tally.goes_on:
+            fail(tally.report(), INTERRUPTED if tally.interrupted else 1)
+
+    run_async(run)
 
 
-async def _send(
-    topic: str,
-    bodies: tuple[str, ...],
-    namesrv: str,
-    fields: dict[str, Any],
-    count: int,
-    timeout: float,
-    encoding: str,
-    as_json: bool,
+def _duration(text: str | None, option: str) -> timedelta | None:
+    try:
+        return None if text is None else timedelta(milliseconds=milliseconds(text))
+    except (Unclear, OverflowError):
+        fail(f"{option} {text}: give a time with its unit, such as 30s, 10m, 2h or 1d", 2)
+
+
+def _read_body(file: IO[bytes]) -> bytes:
+    try:
+        body = file.read(BODY_BYTES_MAX + 1)
+    except OSError as error:
+        fail(f"--file {file.name}: {error.strerror or error}")
+    if len(body) > BODY_BYTES_MAX:
+        fail(f"--file is larger than a message may be, {BODY_BYTES_MAX:,} bytes (for text, --lines sends each line)")
+    return body
+
+
+async def _send_each(
+    producer: trimq.Producer, messages: Sequence[trimq.Message], delay: str | None, as_json: bool
 ) -> None:
-    def make(body: bytes) -> trimq.Message:
-        return trimq.Message(topic=topic, body=body, **fields)
-
-    async with trimq.connect(namesrv, default_timeout=timeout) as mq, mq.producer() as producer:
-        contents = [body.encode("utf-8", "surrogateescape") for body in bodies]
-        if bodies and len(bodies) * count <= SHOWN_MAX:
-            receipts: list[trimq.Receipt] = []
-            try:
-                for content in contents * count:
-                    receipts.append(await producer.send(make(content)))
-            except SendUnknown as error:  # its own advice is for programs, which still have the message
-                raise SendUnknown(error.message, advice="it may be stored: look before you send it again") from error
-            finally:  # where one is refused, those before it are stored all the same
-                if receipts:
-                    show_receipts(receipts, as_json)
-            return
-        began, tally = trio.current_time(), Tally("message" if bodies else "line")
-        total = len(bodies) * count if bodies else _input_bytes()
-        with progress("sending", total, shown=bool(bodies) or not sys.stdin.isatty()) as moved:
-            source = repeated(contents, count, moved) if bodies else input_lines(encoding, moved)
-            await send_all(producer, make, source, tally)
-        took = trio.current_time() - began
-    if as_json:
-        print_json({"topic": topic, "stored": tally.stored, "seconds": round(took, 3)})
-    else:
-        left_out = f"; {tally.blank} blank lines left out" if tally.blank else ""
-        echo(f"{tally.stored} messages stored in {topic} within {took:.2f} s{left_out}")
-    if tally.foreign and not encoding:
-        echo(
-            f"trimq: line {tally.foreign} is not UTF-8; such lines are sent as they are (--encoding converts them)",
-            err=True,
-        )
-    if not tally.goes_on:
-        fail(tally.report(), INTERRUPTED if tally.interrupted else 1)
+    receipts: list[trimq.Receipt] = []
+    try:
+        for message in messages:
+            receipts.append(await producer.send(message))
+    finally:  # those before a failed one are stored all the same
+        if delay is not None and not as_json:  # it has no offset in its topic yet
+            for receipt in receipts:
+                echo(f"stored {receipt.id} for {receipt.queue.topic}, due in {delay}")
+        elif receipts:
+            show_receipts(receipts, as_json)
 
 
-def _input_bytes() -> int | None:
-    """How much there is to read, where standard input is a file."""
-    found = os.fstat(sys.stdin.fileno())
-    return found.st_size if stat.S_ISREG(found.st_mode) else None
+async def _send_lines(
+    producer: trimq.Producer, make: Callable[[bytes], trimq.Message], descriptor: int, encoding: str, tally: Tally
+) -> None:
+    typed, status = os.isatty(descriptor), os.fstat(descriptor)
+    if typed:
+        echo("type one message per line; Ctrl-D ends", err=True)
+    with progress("sending", status.st_size if stat.S_ISREG(status.st_mode) else None, shown=not typed) as moved:
+        await send_all(producer, make, input_lines(encoding, moved, descriptor), tally)
+
+
+def _warn_about_input(tally: Tally, *, converted: bool) -> None:
+    if tally.foreign and not converted:
+        advice = "--encoding converts them"
+        echo(f"trimq: line {tally.foreign} is not UTF-8; such lines are sent as they are ({advice})", err=True)
+    if is_message(tally.first):
+        echo("trimq: each JSON line became a body; to copy the messages themselves, add --from-json", err=True)
 
 
 def show_receipts(receipts: Sequence[trimq.Receipt], as_json: bool) -> None:
@@ -195,6 +234,8 @@ class Tally:
     """Lines that are not stored, or perhaps not, and why."""
     foreign: int = 0
     """The first line that is not UTF-8; 0: none."""
+    first: bytes = b""
+    """The first line that is not blank."""
     interrupted: bool = False
 
     @property
@@ -223,15 +264,17 @@ class Tally:
         return f"{'; '.join(reported)}: go on from {self.noun} {self.certain + 1}"
 
 
-async def input_lines(encoding: str, moved: Callable[[int], None]) -> AsyncGenerator[Sequence[bytes]]:
-    """The lines of standard input as they come; `moved` gets the bytes that were read. Raises `ValueError` at bytes
+async def input_lines(
+    encoding: str, moved: Callable[[int], None], descriptor: int = 0
+) -> AsyncGenerator[Sequence[bytes]]:
+    """The lines of a file or pipe as they come; `moved` gets the bytes that were read. Raises `ValueError` at bytes
     that are no text in the encoding.
 
     A thread waits for them, so that what was read before is sent meanwhile. It does not use Python's buffer: it would
     hold the buffer's lock when the process ends.
     """
     reader = LineReader(encoding)
-    while data := await trio.to_thread.run_sync(os.read, sys.stdin.fileno(), READ_BYTES, abandon_on_cancel=True):
+    while data := await trio.to_thread.run_sync(os.read, descriptor, READ_BYTES, abandon_on_cancel=True):
         moved(len(data))
         yield reader.feed(data)
     yield reader.end()
@@ -314,8 +357,9 @@ class _Sender:
                 continue
             if not tally.foreign and not _is_text(body):
                 tally.foreign = tally.taken + 1
-            message = self._make(body)
+            tally.first = tally.first or body
             try:
+                message = self._make(body)
                 await self._stream.send(message)
             except TrimqError as error:
                 await self.settle()
