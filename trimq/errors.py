@@ -49,6 +49,7 @@ class TrimqError(Exception):
     """The root. `str()` is the message followed by the advice, so that a bare traceback already helps."""
 
     default_advice: ClassVar[str] = ""
+    """Only what is right for every error of the class. Other advice is given where the cause is known."""
     retriable: ClassVar[bool] = False
     """The same call may succeed if it is simply made again."""
     refresh_route: ClassVar[bool] = False
@@ -87,13 +88,9 @@ class RecordError(ProtocolError):
 class BadRequest(TrimqError, ValueError):
     """The call itself cannot work, whatever the cluster does."""
 
-    default_advice = "correct the arguments; trying again cannot help"
-
 
 class BadName(BadRequest):
     """A topic or group name that cannot exist."""
-
-    default_advice = "use letters, digits, '-', '_', '%' and '|'"
 
 
 class BrokerError(TrimqError):
@@ -110,7 +107,6 @@ class BrokerError(TrimqError):
 class NoRoute(TrimqError):
     """There is no way to a broker for this topic; the message names the link that is missing."""
 
-    default_advice = "check the name server address, that the topic exists, and that its brokers are up"
     retriable = True
     refresh_route = True
 
@@ -160,13 +156,10 @@ class Busy(TrimqError):
 class Denied(TrimqError):
     """The credentials or the permissions of the topic, the group or the broker forbid it."""
 
-    default_advice = "check the credentials and the permissions of topic and group"
-
 
 class Disconnected(TrimqError):
     """A connection could not be opened, or ended while an answer was awaited."""
 
-    default_advice = "check that the address answers; the call may be repeated"
     retriable = True
     refresh_route = True
 

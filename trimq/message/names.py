@@ -123,7 +123,7 @@ def _check(name: str, what: str, limit: int) -> str:
         raise BadName(f"the {what} name {name[:40]!r}... has {len(name)} characters, at most {limit} are allowed")
     if _LEGAL.fullmatch(name) is None:
         bad = next(ch for ch in name if _LEGAL.fullmatch(ch) is None)
-        raise BadName(f"the {what} name {name!r} contains {bad!r}")
+        raise BadName(f"the {what} name {name!r} contains {bad!r}", advice="use letters, digits, '-', '_', '%' and '|'")
     return name
 
 
