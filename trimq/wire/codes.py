@@ -214,6 +214,8 @@ class RequestCode(IntEnum):
     """Create a cut with given ends."""
     MARK_REDRIVEN = 9080
     """The dead letters that were redriven one by one: add some, and list all."""
+    LIST_TOPIC_TOTALS = 9081
+    """The message counts of all topics. Body `trimq.wire.body.stats.TopicTotals`."""
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

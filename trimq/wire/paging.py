@@ -35,6 +35,7 @@ PAGED: Final[Mapping[int, tuple[str, ...]]] = {
     RequestCode.QUERY_TOPICS_BY_CONSUMER: ("topicList",),
     RequestCode.GET_ALL_MESSAGE_REQUEST_MODE: ("messageRequestModeMap",),
     RequestCode.READ_CUT: ("topics", "offsets"),
+    RequestCode.LIST_TOPIC_TOTALS: ("totals",),
 }
 """Request code → the members of the body that are spread over the pages."""
 

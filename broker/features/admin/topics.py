@@ -1,6 +1,6 @@
 """Operators' requests on topics: create, change, delete, list, statistics.
 
-Create and change (17, 18), delete (215), list (21, 305), one (351), statistics (202), consuming groups (300).
+Create and change (17, 18), delete (215), list (21, 305), one (351), statistics (202, 9081), consuming groups (300).
 
 A change that would hide messages is refused unless the request says `force`: fewer read queues while messages in the
 others are unread, and write queues that nobody can read. So is an attribute that has no effect here.
@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from broker.accounts import TOPIC
-from broker.auth.rights import LOGIN, SEE_TOPIC
+from broker.auth.rights import INSPECT, LOGIN, SEE_TOPIC
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.retention import TopicRetention
 from broker.features.wire_forms import data_version, topic_config
@@ -39,7 +39,7 @@ from trimq.typed_values import ConfigError
 from trimq.wire.body.base import UNSET, decode_body, encode_body
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import TopicList, TopicRouteData
-from trimq.wire.body.stats import TopicOffset, TopicStatsTable
+from trimq.wire.body.stats import TopicOffset, TopicStatsTable, TopicTotals
 from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
     COMPACTION,
@@ -68,6 +68,8 @@ log = logging.getLogger(__name__)
 
 QUEUES_MAX = 65_536
 """A queue key has 16 bits for the queue."""
+TOTALS_BYTES = 48
+"""The most that a topic takes in the response to 9081, without its name."""
 PERM_INHERIT = 1
 """Of the template of automatic creation: what is created takes its permission from it."""
 _FILTERS = ("SINGLE_TAG", "MULTI_TAG")
@@ -304,6 +306,21 @@ class TopicAdmin(Feature):
         if not request.command.is_of_java_5:  # Java's tools convert by themselves
             table = client_offsets(info, table)
         return request.success(body=TopicStatsTable(offsetTable=table).to_json())
+
+    @route(RequestCode.LIST_TOPIC_TOTALS, right=INSPECT)
+    async def totals(self, request: Request) -> bytes:
+        """Code 9081: the offsets of every topic, summed over its queues here. Reads nothing from the disk."""
+        await self._replicator.barrier()
+        page, totals, by_name = Page(request.ext), dict[str, tuple[int, int]](), attrgetter("name")
+        queues = self._store.queues
+        for count, info in enumerate(page.select(sorted(self._state.topics.all(), key=by_name), by_name), 1):
+            keys = [key_of(info.tid, queue) for queue in range(max(info.read_queues, info.write_queues))]
+            if end := sum(map(queues.next_offset, keys)):
+                totals[info.name] = sum(map(queues.first_offset, keys)), end
+            page.size += len(info.name) + TOTALS_BYTES
+            if not count % 256:
+                await trio.lowlevel.checkpoint()
+        return request.success(page.ext, body=TopicTotals(totals=totals).to_json())
 
     @route(RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, right=SEE_TOPIC)
     async def consumed_by(self, request: Request) -> bytes:

@@ -40,6 +40,7 @@ __all__ = [
     "TimeSpans",
     "TopicOffset",
     "TopicStatsTable",
+    "TopicTotals",
     "consume_stats_list",
     "queue_key",
     "read_consume_stats_list",
@@ -84,6 +85,13 @@ class TopicStatsTable(msgspec.Struct, frozen=True, kw_only=True):
 
     def to_json(self) -> bytes:
         return encode_body(_RawTopicStats(offsetTable=_keyed(self.offsetTable)))
+
+
+class TopicTotals(Body, frozen=True, kw_only=True):
+    """The response to 9081, a trimq extension."""
+
+    totals: dict[str, tuple[I64, I64]] = {}
+    """By topic, the sums of its queues' first offsets and end offsets. Topics that never had a message are omitted."""
 
 
 class OffsetWrapper(Body, frozen=True, kw_only=True):
