@@ -403,6 +403,8 @@ class BrokerConfig:
     """The three mean the same here: whoever logs in has rights, and whoever has rights must log in."""
     first_account: Credentials | None = _key("initAuthenticationUser", account("username", "password"), None)
     """An admin that is made unless it exists. Also the way back in for those who locked themselves out."""
+    monitoring_account: Credentials | None = _key("initMonitoringUser", account("username", "password"), None)
+    """An account that may read the cluster's state and metrics, created unless it exists."""
     inner_account: Credentials | None = _key(
         "innerClientAuthenticationCredentials", account("accessKey", "secretKey"), None
     )
@@ -613,6 +615,9 @@ class BrokerConfig:
                 f"initAuthenticationUser and innerClientAuthenticationCredentials give {first.user} different secrets:"
                 " use two names, or one secret"
             )
+        admins = [each.user for each in (first, inner) if each is not None]
+        if self.monitoring_account is not None and (not admins or self.monitoring_account.user in admins):
+            raise ConfigError("initMonitoringUser needs an admin with another name in initAuthenticationUser")
         if self.peers_proven and self.inner_account is None:
             raise ConfigError("peerAuthenticationRequired = 'true': needs innerClientAuthenticationCredentials")
         if self.listen_port == 1:

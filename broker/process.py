@@ -153,7 +153,7 @@ def _check(configs: Sequence[BrokerConfig]) -> None:
             raise StartError("raftHeartbeatMs and raftElectionMs must be equal in all files of one process")
     secrets: dict[tuple[str, str], str] = {}
     for config in configs:
-        for each in filter(None, (config.first_account, config.inner_account)):
+        for each in filter(None, (config.first_account, config.inner_account, config.monitoring_account)):
             if secrets.setdefault((config.cluster_name, each.user), each.secret) != each.secret:
                 raise StartError(f"the files of this process give the account {each.user} two different secrets")
     if any(config.peers_proven for config in configs) and len({(c.peers_proven, c.inner_account) for c in configs}) > 1:

@@ -16,6 +16,7 @@ Beside the client port there may be two more (`Listeners`), served by the same `
 from __future__ import annotations
 
 import logging
+import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
     from trimq.env import Network, Stream, StreamHandler, TaskStatus
     from trimq.remoting.server import RemotingServer
 
-__all__ = ["VIP_OFFSET", "Listeners", "Replica", "open_listeners", "open_replica"]
+__all__ = ["VIP_OFFSET", "Listeners", "Replica", "client_tls", "open_listeners", "open_replica"]
 
 
 log = logging.getLogger(__name__)
@@ -122,6 +123,8 @@ class Replica:
     parts: Parts
     listeners: Listeners
     """The WebSocket gateway."""
+    metrics_port: int = 0
+    """The bound port of the HTTP endpoints; 0 if there is none."""
     aborted: bool = False
     """Leave at once, without handing over: what a test does instead of kill -9."""
 
@@ -168,9 +171,7 @@ async def open_replica(
         opened = await open_listeners(listeners, gated, server, config, port)
         address = _address(config, port)
         ha_address = f"{config.ha_ip or _host(config)}:{await _ha_port(config, port, env.network)}"
-        trusted = client_context(config.tls_trusted) if config.tls_trusted else None
-        if trusted is not None and config.tls_certificate:  # shown to servers that ask for one
-            trusted.load_cert_chain(config.tls_certificate, config.tls_key, config.tls_password)
+        trusted = client_tls(config)
         storing = store_config(config, env.boot_id)
         if config.tier:
             storing = replace(storing, tier=TierConfig(env.open_tier(config), config.node_id, config.tier_local_bytes))
@@ -195,11 +196,13 @@ async def open_replica(
                         Joining(config, replicator, client, address, lambda: registration.name_servers).run
                     )
                 await wired.start(nursery)
+                metrics_port = 0
                 if config.metrics_port >= 0:
-                    await serve_pages(listeners, env.network, wired.parts, port, opened.metrics)
+                    metrics_port = await serve_pages(listeners, env.network, wired.parts, port, opened.metrics)
                 replica = Replica(
                     config, port, address, replicator, admission, state, store, wired.parts.clients, wired.parts, opened
                 )
+                replica.metrics_port = metrics_port
                 front.open(wired)
                 try:
                     yield replica
@@ -208,6 +211,14 @@ async def open_replica(
                         await _leave(replica, registration, server)
                 nursery.cancel_scope.cancel()
         listeners.cancel_scope.cancel()
+
+
+def client_tls(config: BrokerConfig) -> ssl.SSLContext | None:
+    """TLS for the broker's own connections, with its certificate for servers that require one."""
+    context = client_context(config.tls_trusted) if config.tls_trusted else None
+    if context is not None and config.tls_certificate:
+        context.load_cert_chain(config.tls_certificate, config.tls_key, config.tls_password)
+    return context
 
 
 def _look_up(config: BrokerConfig, env: Env) -> Callable[[], Awaitable[tuple[str, ...]]] | None:

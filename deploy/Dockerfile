@@ -4,12 +4,14 @@ FROM python:3.13-slim AS build
 # hadolint ignore=DL3008
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -rf /var/lib/apt/lists/*
 COPY . /source
-RUN pip wheel --no-cache-dir --wheel-dir /wheels /source
+# The commit for `trimq --version`: --build-arg TRIMQ_COMMIT=$(git rev-parse HEAD)
+ARG TRIMQ_COMMIT=""
+RUN pip wheel --no-cache-dir --wheel-dir /wheels "/source[s3]"
 
 FROM python:3.13-slim
 # hadolint ignore=DL3013
 RUN --mount=type=bind,from=build,source=/wheels,target=/wheels \
-    pip install --no-cache-dir --no-index --find-links /wheels trimq \
+    pip install --no-cache-dir --no-index --find-links /wheels "trimq[s3]" \
     && useradd --uid 10001 --create-home trimq \
     && install -d -o trimq /var/lib/trimq
 USER 10001

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A three-node trimq cluster on this machine: sets up what it needs, starts it, breaks it on request.
+# `trimq cluster` from a checkout: installs trimq into .venv, and keeps the cluster in .run3.
 #
 #   deploy/run3.sh [up] [--groups 3] [--dir DIR] [--base-port N] [--flush sync|async] [--no-demo]
 #   deploy/run3.sh down | status [--json] | logs [NODE] | wipe
@@ -12,10 +12,10 @@ python="$here/../.venv/bin/python"
 for argument in "$@"; do
   if [ "$argument" = --help ] || [ "$argument" = -h ]; then
     # Help installs nothing: all options where trimq is installed, else the lines above.
-    "$python" -m trimq.testing.run3 "${@/#-h/--help}" 2>/dev/null || sed -n '2,/^set /s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"
+    "$python" -m trimq cluster --root "$here/.." "${@/#-h/--help}" 2>/dev/null || sed -n '2,/^set /s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"
     exit 0
   fi
 done
 . "$here/setup-venv.sh"
 setup_venv run
-exec "$python" -m trimq.testing.run3 --root "$here/.." "$@"
+exec "$python" -m trimq cluster --root "$here/.." "$@"

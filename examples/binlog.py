@@ -3,7 +3,7 @@
 One queue is one strict order (a *global* one when the topic has one queue). The copy checks that no change is missing
 and none comes before another: each carries its number, like a position in a database's binlog.
 
-trimq standalone                     # in another terminal (or deploy/run3.sh, and kill a leader while it runs)
+trimq standalone                     # in another terminal (or trimq cluster up, and kill a leader while it runs)
 python examples/binlog.py [NAMESRV]
 
 Prints:

@@ -59,10 +59,10 @@ async def _run(config: NamesrvConfig, kv: KVFile) -> None:
             await serve_namesrv(config, TrioNetwork(), kv=kv, limits=limits)
 
 
-def _why_not(error: BaseException, config: NamesrvConfig) -> str:
+def explain(error: BaseException, config: NamesrvConfig) -> str:
     """One line that says what to do."""
     if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
-        return f"port {config.listen_port} is in use: stop what listens there, or choose another with -p"
+        return f"port {config.listen_port} is in use: stop what listens there, or choose another with -p or listenPort"
     if isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EADDRNOTAVAIL):
         return f"cannot listen on {config.bind_address}:{config.listen_port}: {error.strerror}"
     return f"cannot use {config.kv_config_path}: {error}. Correct or remove it, or set kvConfigPath"
@@ -84,7 +84,7 @@ def main(argv: Sequence[str] | None = None) -> None:
     try:
         trio.run(_run, config, KVFile(Path(config.kv_config_path).expanduser()))
     except* (OSError, ValueError) as group:
-        why = _why_not(first_cause(group), config)
+        why = explain(first_cause(group), config)
     if why:  # not above: early versions of Python 3.11 put what `except*` raises into a group
         sys.exit(f"namesrv: {why}")
 

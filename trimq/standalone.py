@@ -10,9 +10,9 @@ import os
 import random
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -21,16 +21,29 @@ from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar, TypeVarTuple
 import trio
 
 from trimq.message.names import DEFAULT_TOPIC
+from trimq.remoting.client import open_remoting_client
 from trimq.remoting.system import SystemClock, TrioNetwork
 from trimq.servers import BUILTINS
+from trimq.typed_text import read_settings
 from trimq.version import full_version
+from trimq.wire.body.route import ClusterInfo, TopicList
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
     from broker.replica import Replica
     from broker.store.fs import FileSystem
 
-__all__ = ["BrokerThread", "ServerThread", "Standalone", "open_standalone", "until_listed"]
+__all__ = [
+    "BrokerThread",
+    "ServerThread",
+    "Standalone",
+    "open_servers",
+    "open_standalone",
+    "standalone_config",
+    "until_listed",
+]
 
 __builtins__ = BUILTINS  # type: ignore[assignment]  # the functions below import servers
 
@@ -39,6 +52,25 @@ Ts = TypeVarTuple("Ts")
 
 START_S = 30.0
 SEGMENT_BYTES = 64 << 20
+
+_DEFAULTS = {
+    "brokerName": "standalone",
+    "brokerClusterName": "standalone",
+    "replicationStrategy": "local",
+    "flushDiskType": "SYNC_FLUSH",
+    "mappedFileSizeCommitLog": str(SEGMENT_BYTES),
+}
+_UNSUPPORTED = {
+    "standalone has its own name server": """
+        namesrvAddr fetchNamesrvAddrByAddressServer rmqAddressServerDomain rmqAddressServerSubGroup""",
+    "standalone does not replicate": """
+        replicationStrategy enableDLegerCommitLog dLegerPeers dLegerSelfId dLegerGroup preferredLeaderId raftHeartbeatMs
+        raftElectionMs raftUnsafeAsyncFlush brokerId brokerRole brokerIP2 haListenPort inSyncReplicas minInSyncReplicas
+        enableAutoInSyncReplicas slaveTimeout haMaxGapNotInSync slaveReadEnable accessMessageInMemoryMaxRatio
+        peerAuthenticationRequired""",
+    "the name server needs a key without a password": "tls.server.keyPassword",
+}
+"""Keys that a configuration file may not change, by reason."""
 
 
 class Standalone(NamedTuple):
@@ -58,13 +90,59 @@ async def open_standalone(
     bind: str = "127.0.0.1",
     configure: BrokerConfig | None = None,
 ) -> AsyncIterator[Standalone]:
-    """Ready when the block begins, gone when it ends. Without a directory everything is kept in memory.
+    """Run both servers for the duration of the block. Without a directory, everything is kept in memory.
 
-    A port of 0 is drawn. `configure`: a broker's configuration, of which addresses and folder are set here. Raises
-    OSError and `broker.process.StartError`.
+    Port 0 picks a free one. The arguments override the addresses and directory in `configure`. Raises `OSError` and
+    `broker.process.StartError`.
     """
+    config = configure or standalone_config()
+    config = replace(
+        config,
+        listen_port=broker_port,
+        bind_address=bind,
+        broker_ip=bind,
+        metrics_port=-1,
+        segment_bytes=min(config.segment_bytes, SEGMENT_BYTES),
+    )
+    async with open_servers(directory, port, config) as (namesrv, replica):
+        yield Standalone(namesrv, replica.address)
+
+
+def standalone_config(path: Path | None = None, defaults: Mapping[str, str] | None = None) -> BrokerConfig:
+    """The broker's configuration, from a file if there is one. Raises `ConfigError` for any key without effect."""
+    from broker.config import BrokerConfig, ConfigError, TlsMode, load_config, parse_settings
+
+    defaults = {**_DEFAULTS, **(defaults or {})}
+    plain = parse_settings(defaults).config
+    if path is None:
+        return plain
+    loaded = load_config(path, defaults=defaults, environment=os.environ)
+    config = replace(loaded.config, store_dir=plain.store_dir)
+    problems = [notice.replace(", ignored", "") for notice in loaded.notices]
+    if read_settings(path).text("storePathRootDir"):
+        problems.append("storePathRootDir cannot be set: use --dir")
+    for each in fields(BrokerConfig):
+        key = each.metadata["key"]
+        if getattr(config, each.name) != getattr(plain, each.name):
+            problems += [
+                f"{key} cannot be set: {reason}" for reason, keys in _UNSUPPORTED.items() if key in keys.split()
+            ]
+    if config.tls is not None and (config.tls_mode is TlsMode.ENFORCING) and not config.tls_trusted:
+        problems.append(
+            "tls.server.mode=enforcing needs tls.client.trustCertPath, for the broker to verify its name server"
+        )
+    if config.tls is None and config.tls_trusted:
+        problems.append("tls.client.trustCertPath needs tls.server.certPath, for the name server to serve TLS")
+    if problems:
+        raise ConfigError(f"{path}: {'; '.join(problems)}")
+    return config
+
+
+@asynccontextmanager
+async def open_servers(directory: Path | None, port: int, config: BrokerConfig) -> AsyncIterator[tuple[str, Replica]]:
+    """Run a name server on `port`, and a broker with `config`. Yields the name server's address and the replica."""
     from broker.__main__ import boot_id
-    from broker.config import BrokerConfig, FlushDiskType, Strategy
+    from broker.config import Strategy
     from broker.process import Env, open_broker
     from broker.store.fs import open_file_system
     from namesrv.config import NamesrvConfig
@@ -81,29 +159,31 @@ async def open_standalone(
         version=full_version(),
         boot_id=boot_id(),
     )
-    config = configure or BrokerConfig(
-        broker_name="standalone", cluster_name="standalone", flush_disk_type=FlushDiskType.SYNC_FLUSH
+    shared = NamesrvConfig(
+        listen_port=port,
+        bind_address=config.bind_address,
+        admin_allow_from=";".join(config.admin_allow),
+        web_socket_enable=config.web_socket,
+        web_socket_allowed_origins=config.web_socket_origins,
+        inner_client_authentication_credentials=config.inner_account,
+        tls_server_mode=config.tls_mode.value,
+        tls_server_cert_path=config.tls_certificate,
+        tls_server_key_path=config.tls_key,
+        tls_server_trust_cert_path=config.tls_authority,
     )
+    host = config.bind_address
+    if config.listens_everywhere and config.tls_trusted:  # the name in the certificate
+        host = config.broker_ip.partition(":")[0]
     async with trio.open_nursery() as outer:
         kv = KVFile(directory / "kvConfig.json") if directory is not None else None
-        serve = partial(serve_namesrv, NamesrvConfig(listen_port=port, bind_address=bind), network, kv=kv)
-        namesrv = f"{bind}:{await outer.start(serve)}"
-        config = replace(
-            config,
-            namesrv=(namesrv,),
-            strategy=Strategy.LOCAL,
-            listen_port=broker_port,
-            bind_address=bind,
-            broker_ip=bind,
-            metrics_port=-1,
-            store_dir=str(directory / "store") if directory is not None else "memory",
-            segment_bytes=min(config.segment_bytes, SEGMENT_BYTES),
-        )
+        namesrv = f"{host}:{await outer.start(partial(serve_namesrv, shared, network, kv=kv))}"
+        store = str(directory / "store") if directory is not None else "memory"
+        config = replace(config, namesrv=(namesrv,), strategy=Strategy.LOCAL, store_dir=store)
         async with open_broker([config], env) as broker:
             await broker.wait_ready()
             await until_listed(namesrv, broker.replicas[0])
-            yield Standalone(namesrv, broker.replicas[0].address)
-        outer.cancel_scope.cancel()  # after the broker, so that it can say goodbye
+            yield namesrv, broker.replicas[0]
+        outer.cancel_scope.cancel()  # after the broker, so that it can unregister
 
 
 def _in_memory(_: str) -> AbstractAsyncContextManager[FileSystem]:
@@ -117,21 +197,31 @@ def _in_memory(_: str) -> AbstractAsyncContextManager[FileSystem]:
 
 
 async def until_listed(namesrv: str, replica: Replica) -> None:
-    """Ready means that clients find the broker and may send to new topics: wait until the name server shows it as the
-    leader, with all its topics. The first start creates them (one of them is the template of new ones) once it leads.
+    """Wait until clients can use the broker: the name server lists it as the leader, with all its topics.
+
+    At its first start a leader creates its system topics, among them the template for new ones, and its accounts.
     """
     from broker.features.live_config import in_force
-    from trimq.admin.session import leader_of, open_session
+    from broker.replica import client_tls
 
-    async with open_session(namesrv) as session:
+    config = replica.config
+    accounts = {each.user for each in (config.first_account, config.inner_account) if each is not None}
+    async with open_remoting_client(TrioNetwork(), tls=client_tls(config)) as client:
+
+        async def fetch(code: RequestCode) -> bytes:
+            return bytes((await client.invoke(namesrv, Command(code=code))).body)
+
         while True:
             topics = {each.name for each in replica.state.topics.all()}
-            if not in_force(replica.config, replica.state).auto_create_topic:
-                topics.discard(DEFAULT_TOPIC)  # not shown then
-            leaders = map(leader_of, (await session.cluster()).brokerAddrTable.values())
-            created = replica.config.broker_name in topics
-            if created and replica.address in leaders and topics <= set(await session.topics()):
-                return
+            if not in_force(config, replica.state).auto_create_topic:
+                topics.discard(DEFAULT_TOPIC)  # not registered then
+            if config.broker_name in topics and accounts <= replica.state.accounts.by_name.keys():
+                groups = ClusterInfo.from_json(await fetch(RequestCode.GET_BROKER_CLUSTER_INFO)).brokerAddrTable
+                listed = TopicList.from_json(await fetch(RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER)).topicList
+                if topics <= set(listed) and any(
+                    replica.address == each.brokerAddrs.get(0) for each in groups.values()
+                ):
+                    return
             await trio.sleep(0.005)
 
 

@@ -1,6 +1,6 @@
 """The release number, and the commit that this copy of trimq was built from.
 
-`setup.py` runs this file, so it imports only the standard library.
+The build runs this file, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def full_version() -> str:
 
 def commit(package: Path = _PACKAGE) -> str:
     """The abbreviated commit, followed by `.dirty` if tracked files were modified. Empty if it is unknown."""
-    stamp = package / "_commit.txt"  # filled in by setup.py and by `git archive`; a placeholder in a checkout
+    stamp = package / "_commit.txt"  # filled in by the build and by `git archive`; a placeholder in a checkout
     recorded = stamp.read_text(encoding="ascii").strip() if stamp.exists() else "$"
     if recorded.startswith("$"):
         recorded = _checked_out(package.parent)

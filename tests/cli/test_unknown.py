@@ -32,6 +32,12 @@ OFFLINE = {
     "admin diverged list": "reads a local file",
     "standalone": "starts its own servers",
     "drill": "starts its own cluster",
+    "init": "writes local files",
+    "node": "starts its own servers",
+    **{
+        f"cluster {verb}": "acts on local processes; see tests/testing/drill/test_cluster_status.py"
+        for verb in ("up", "status", "kill", "drill", "down", "wipe", "logs", "start", "stop", "pause", "resume")
+    },
     "console": "only listens; its pages are checked in tests/console/test_unknown.py",
 }
 

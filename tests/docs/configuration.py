@@ -132,6 +132,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "authenticationEnabled": "same as `aclEnable`",
         "authorizationEnabled": "same as `aclEnable`",
         "initAuthenticationUser": "an admin account that is created if it does not exist: the first account, or a way to regain access",
+        "initMonitoringUser": "an account that may read the cluster's state and metrics, created in the same way",
         "innerClientAuthenticationCredentials": "the account for this broker's own requests, created in the same way. It also authenticates [peers](security.md#authentication-between-brokers), and must be the same in all files",
         "peerAuthenticationRequired": "reject peers that lack these credentials",
         "aclFile": "a `plain_acl.yml` to import while there are no accounts, or a directory with that file and `acl`. Defaults to `conf` in `ROCKETMQ_HOME`, or the directory of this file",

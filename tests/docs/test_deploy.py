@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
+import pytest
 import yaml
 
 from broker.config import load_config
@@ -35,3 +37,16 @@ def test_compose_names_what_the_configurations_name() -> None:
     config = load_config(KUBERNETES / "trimq-0.conf", defaults={}, environment={}).config
     reported = {address.partition(":")[0] for address in config.namesrv} | {peer.host for peer in config.peers}
     assert names == reported
+
+
+def test_the_image_can_use_a_bucket() -> None:
+    installs = re.findall(r"pip (?:wheel|install) .*", (DEPLOY / "Dockerfile").read_text())
+    assert [("[s3]" in each) for each in installs] == [True, True]
+
+
+@pytest.mark.parametrize("unit", ["systemd/trimq-broker@.service", "../trimq/deploy/trimq.service"])
+def test_a_broker_under_systemd_can_write_to_a_tier_directory(unit: str) -> None:
+    settings = dict(re.findall(r"(?m)^(\w+)=(.*)", (DEPLOY / unit).read_text()))
+    assert settings["ProtectSystem"] != "strict"
+    assert "DynamicUser" not in settings  # implies "strict", and a user id that may change
+    assert settings["User"] == "trimq"

@@ -21,17 +21,17 @@ import namesrv.config
 from broker.config import load_config
 from tests.docs import test_examples
 from tests.docs.blocks import PAGES, ROOT, Block, blocks, lines_of
-from tests.interop import test_frameworks, test_manual
+from tests.interop import test_frameworks, test_manual, three_machines
 from trimq.cli import main
 from trimq.standalone import BrokerThread
 
-OF_THE_SYSTEM = {"export", "kill", "printf", "seq", "pip", "python3", ".", "kubectl", "docker"}
+OF_THE_SYSTEM = {"export", "kill", "printf", "seq", "pip", "python3", ".", "kubectl", "docker", "prometheus"}
 
 FROM_THE_SHELL = Block("getting-started", "trimq send orders")
 FROM_A_PROGRAM = Block("getting-started", "python examples/")
-THREE_NODES = Block("getting-started", "deploy/run3.sh  ")
+THREE_NODES = Block("getting-started", "trimq cluster up")
 A_KILL = Block("getting-started", "seq ")
-THE_DRILL = Block("getting-started", "deploy/run3.sh drill")
+THE_DRILL = Block("getting-started", "trimq cluster drill")
 THIS_SUITE = Block("contributing", "tests/run.sh")
 """It is what runs these tests."""
 
@@ -129,13 +129,13 @@ def test_getting_started_with_three_nodes(tmp_path: Path) -> None:
     folder = tmp_path / "run3"
 
     def own(call: re.Match[str]) -> str:
-        return f"{call[1]} {call[2] or 'up --base-port 0'} --dir {folder}"
+        return f"{call[0]} --dir {folder}{' --base-port 0' if call[1] == 'up' else ''}"
 
     environment: dict[str, str] = {}
     try:
         for block in (THREE_NODES.text, A_KILL.text, THE_DRILL.text):
             printed = shell(
-                re.sub(r"(deploy/run3\.sh)(?: (\w+))?", own, block)
+                re.sub(r"trimq cluster (\w+)", own, block)
                 .replace("--rounds 5", "--rounds 1")
                 .replace("100000", "5000"),
                 **environment,
@@ -149,7 +149,12 @@ def test_getting_started_with_three_nodes(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("page", [page for page in PAGES if ".zh." not in page])
 def test_every_block_is_run_by_a_test(page: str) -> None:
-    named = [*globals().values(), *vars(test_manual).values(), *vars(test_frameworks).values()]
+    named = [
+        *vars(three_machines).values(),
+        *globals().values(),
+        *vars(test_manual).values(),
+        *vars(test_frameworks).values(),
+    ]
     run = [each.text for each in named if isinstance(each, Block)] + blocks(page, "properties")
     if page in (*test_examples.PAGES, "docs/simulation.md", "docs/testing.md"):
         run += blocks(page, "python")

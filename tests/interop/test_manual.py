@@ -22,7 +22,7 @@ from tests.interop.environments import python_with
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
 
 INSTALL = Block("getting-started", "python3 -m venv")
-SERVERS = Block("getting-started", "trimq-namesrv")
+SERVERS = Block("deployment", "trimq-namesrv")
 NEW_VERSION = Block("upgrade", "python3 -m venv")
 NEXT_NODE = Block("upgrade", "trimq admin group list")
 TRUST = Block("recovery", "trimq admin group trust-log")

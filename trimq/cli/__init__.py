@@ -124,6 +124,9 @@ main = LazyGroup(
             "standalone": CommandEntry(
                 "trimq.cli.standalone:command", "Run a name server and a broker in one process."
             ),
+            "cluster": CommandEntry("trimq.cli.cluster:command", "Run three replicated nodes on this machine."),
+            "init": CommandEntry("trimq.cli.init:init", "Write the files for a secured cluster on three machines."),
+            "node": CommandEntry("trimq.cli.node:node", "Run one machine of such a cluster."),
             "console": CommandEntry("trimq.cli.console:command", "Run the web console."),
         },
         "Send and receive": {

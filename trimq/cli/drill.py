@@ -1,4 +1,4 @@
-"""`trimq drill`: break a local cluster under load and get a verdict."""
+"""`trimq cluster drill`, also named `trimq drill`: inject faults under load, and check that nothing was lost."""
 
 from __future__ import annotations
 
@@ -7,23 +7,37 @@ from pathlib import Path
 
 import click
 
+from trimq.cli.output import fail
 from trimq.testing.drill import FAULTS
 
 
 @click.command()
-@click.option("--dir", "directory", type=click.Path(path_type=Path), default=Path(".run3"), show_default=True)
-@click.option("--base-port", type=int, default=None, help="For a cluster that is started for the drill (0: free).")
-@click.option("--rounds", type=click.IntRange(1), default=20, show_default=True)
 @click.option(
-    "--fault", type=click.Choice(FAULTS), default="kill", show_default=True, metavar="NAME", help=", ".join(FAULTS)
+    "--dir",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    default=Path(".run3"),
+    show_default=True,
+    help="Directory with the cluster's configuration, data and logs.",
 )
-@click.option("--rate", type=click.IntRange(1), default=2000, show_default=True, help="Messages a second in all.")
-@click.option("--seed", type=int, default=1, show_default=True)
-@click.option("--json", "as_json", is_flag=True, help="End with one JSON object.")
+@click.option("--base-port", type=int, help="The name server's port in a new cluster.  [default: a free one]")
+@click.option("--rounds", type=click.IntRange(1), default=20, show_default=True, help="Number of faults to inject.")
+@click.option(
+    "--fault",
+    type=click.Choice(FAULTS),
+    default="kill",
+    show_default=True,
+    metavar="FAULT",
+    help=f"One of {', '.join(FAULTS)}.",
+)
+@click.option("--rate", type=click.IntRange(1), default=2000, show_default=True, help="Messages per second in total.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed for the timing of the faults.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 def drill(directory: Path, base_port: int | None, rounds: int, fault: str, rate: int, seed: int, as_json: bool) -> None:
-    """Load a local cluster, break it ROUNDS times, and say what was lost.
+    """Inject faults under load, and check for lost messages.
 
-    Exit status: 0 held, 1 something was lost, doubled or reordered, 2 the run proves nothing.
+    Starts a local cluster if none is running. The exit status is 0 if all checks passed, 1 if a message was lost,
+    duplicated or reordered, and 2 if the run was inconclusive.
     """
     from trimq.testing.drill.runner import run_drill
     from trimq.testing.local_cluster import ClusterError
@@ -33,6 +47,5 @@ def drill(directory: Path, base_port: int | None, rounds: int, fault: str, rate:
             directory, base_port=base_port, rounds=rounds, fault=fault, rate=rate, seed=seed, as_json=as_json
         )
     except ClusterError as error:
-        click.echo(f"trimq: {error}", err=True)
-        status = 2
+        fail(str(error), 2)
     sys.exit(status)

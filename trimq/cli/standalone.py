@@ -9,57 +9,68 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
 from trimq.cli.output import fail
-from trimq.errors import first_cause
+from trimq.errors import TrimqError, first_cause
 from trimq.servers import BUILTINS
 
 if TYPE_CHECKING:
     import trio
+
+    from broker.config import BrokerConfig
 
 __all__ = ["command"]
 
 __builtins__ = BUILTINS  # type: ignore[assignment]  # the functions below import servers
 
 DEFAULT_DIR = "~/.trimq/standalone"
+LOOPBACK = "127.0.0.1"
 
 
 @click.command("standalone")
-@click.option("--dir", "directory", default=DEFAULT_DIR, show_default=True, help="Where everything is kept.")
-@click.option("--port", type=click.IntRange(0, 65535), default=9876, show_default=True, help="Name server's port.")
+@click.option(
+    "-c",
+    "--config",
+    "path",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="A broker configuration file. Keys without effect are refused.",
+)
+@click.option("--dir", "directory", default=DEFAULT_DIR, show_default=True, help="The data directory.")
+@click.option("--port", type=click.IntRange(0, 65535), default=9876, show_default=True, help="The name server's port.")
 @click.option(
     "--broker-port",
     type=click.IntRange(0, 65535),
-    default=None,
-    help="Broker's port.  [default: --port + 1035 = 10911]",
+    help="The broker's port; metrics are served 8 above it.  [default: --port + 1035 = 10911]",
 )
 @click.option(
     "--console-port",
     type=click.IntRange(-1, 65535),
-    default=None,
-    help="Web console's port; -1: none.  [default: --port + 5 = 9881, or a free one]",
+    help="The web console's port; -1 disables it.  [default: --port + 5 = 9881, or a free one]",
 )
-@click.option("--bind", default="127.0.0.1", show_default=True, help="Address to listen on and to give to clients.")
-@click.option("--memory", is_flag=True, help="Keep everything in memory: gone when it stops.")
-@click.option("--print-address", is_flag=True, help="When ready, print the name server's address and nothing else.")
+@click.option("--bind", metavar="ADDRESS", help=f"The address to listen on and to advertise.  [default: {LOOPBACK}]")
+@click.option("--memory", is_flag=True, help="Keep all data in memory, and lose it on exit.")
+@click.option("--print-address", is_flag=True, help="When ready, print only the name server's address.")
 @click.option("--log-level", default="WARNING", type=click.Choice(["DEBUG", "INFO", "WARNING", "ERROR"]))
 def command(
+    path: Path | None,
     directory: str,
     port: int,
     broker_port: int | None,
     console_port: int | None,
-    bind: str,
+    bind: str | None,
     memory: bool,
     print_address: bool,
     log_level: str,
 ) -> None:
-    """Run a name server and a broker in this process until Ctrl-C, and a web console for this machine.
+    """Run a name server, a broker and the web console in this process until Ctrl-C.
 
-    For the tests of programs in any language: --port 0 --memory --print-address. Then there is no console.
+    For tests in any language, use --port 0 --memory --print-address, which starts no console.
     """
     import trio
 
@@ -70,35 +81,65 @@ def command(
     setup(log_level)
     try:
         directory = real_path("--dir", directory, os.environ)
+        config = _configure(path, port, broker_port, bind, quiet=print_address)
     except ConfigError as error:
         fail(str(error), 2)
-    if broker_port is None:
-        broker_port = port + 1035 if 0 < port < 64500 else 0
     try:
-        if print_address:
-            console_port = -1
-        trio.run(_run, None if memory else Path(directory), port, broker_port, console_port, bind, print_address)
+        trio.run(
+            _run,
+            None if memory else Path(directory),
+            port,
+            config,
+            -1 if print_address else console_port,
+            print_address,
+        )
     except KeyboardInterrupt:
         sys.exit(0)
     except BaseExceptionGroup as group:
-        reason = _why_not(group, port, broker_port, directory)
+        reason = _explain(group, port, config.listen_port, directory)
         if reason is None:
             raise
         fail(reason)
 
 
+def _configure(path: Path | None, port: int, broker_port: int | None, bind: str | None, *, quiet: bool) -> BrokerConfig:
+    """Combine the options with the file. Raises `ConfigError` where they disagree."""
+    from trimq.standalone import standalone_config
+    from trimq.typed_values import ConfigError
+
+    usual_port = port + 1035 if 0 < port < 64500 else 0
+    defaults = {
+        "listenPort": str(usual_port if broker_port is None else broker_port),
+        "bindAddress": bind or LOOPBACK,
+        "metricsPort": "-1" if quiet else "0",  # nobody would be told its port
+    }
+    config = standalone_config(path, defaults)
+    for option, given, key, value in (
+        ("--broker-port", broker_port, "listenPort", config.listen_port),
+        ("--bind", bind, "bindAddress", config.bind_address),
+    ):
+        if given not in (None, value):
+            raise ConfigError(f"{option} {given} contradicts {key}={value} in {path}")
+    return replace(config, broker_ip=config.broker_ip or config.bind_address)
+
+
 async def _run(
-    directory: Path | None, port: int, broker_port: int, console_port: int | None, bind: str, print_address: bool
+    directory: Path | None, port: int, config: BrokerConfig, console_port: int | None, print_address: bool
 ) -> None:
-    """Serve until a signal comes."""
+    """Serve until a signal arrives."""
     import trio
 
     from broker.__main__ import warn_without_compiled_loops
     from broker.collector import quiet_collector
-    from trimq.standalone import open_standalone
+    from trimq.standalone import open_servers
 
+    if console_port != -1 and config.tls is not None and config.tls.required:
+        if config.tls.authority:
+            click.echo("no console: it has no client certificate for tls.server.trustCertPath", err=True)
+            console_port = -1
+        os.environ["TRIMQ_CA"] = config.tls_trusted  # the console connects as the commands do
     if console_port != -1:
-        import trimq.console.server  # noqa: F401  (now: while a module loads, servers that are "ready" answer nobody)
+        import trimq.console.server  # noqa: F401  (now, since the servers would not respond while it loads)
 
     warn_without_compiled_loops()
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, trio.CancelScope() as serving:
@@ -109,15 +150,18 @@ async def _run(
                     serving.cancel()
 
             nursery.start_soon(stop_on_signal)
-            async with open_standalone(directory, port=port, broker_port=broker_port, bind=bind) as server:
+            async with open_servers(directory, port, config) as (namesrv, replica):
                 quiet_collector()
                 click.echo(
-                    server.namesrv
+                    namesrv
                     if print_address
-                    else f"ready: name server {server.namesrv}, broker {server.broker}, data in {directory or 'memory'}"
+                    else f"ready: name server {namesrv}, broker {replica.address}, data in {directory or 'memory'}"
                 )
                 if console_port != -1:
-                    await _open_console(nursery, server.namesrv, port, console_port)
+                    await _open_console(nursery, namesrv, port, console_port)
+                if replica.metrics_port and not print_address:
+                    scheme = "http" if config.tls is None else "https"
+                    click.echo(f"metrics: {scheme}://{namesrv.rpartition(':')[0]}:{replica.metrics_port}/metrics")
                 await trio.sleep_forever()
 
 
@@ -132,14 +176,14 @@ async def _open_console(nursery: trio.Nursery, namesrv: str, port: int, console_
         bound = await nursery.start(partial(serve_console, namesrv, port=wanted))
     except OSError as error:
         if console_port is not None:
-            click.echo(f"no console: port {wanted} cannot be had ({error.strerror or error})", err=True)
+            click.echo(f"no console: cannot listen on port {wanted} ({error.strerror or error})", err=True)
             return
         bound = await nursery.start(partial(serve_console, namesrv, port=0))
     click.echo(f"console: http://127.0.0.1:{bound}/")
 
 
-def _why_not(group: BaseExceptionGroup[BaseException], port: int, broker_port: int, directory: str) -> str | None:
-    """One line for what an operator can change; None for what only a developer can."""
+def _explain(group: BaseExceptionGroup[BaseException], port: int, broker_port: int, directory: str) -> str | None:
+    """One line for an error that the user can fix; None for a bug."""
     import errno
 
     from broker.process import StartError
@@ -149,6 +193,8 @@ def _why_not(group: BaseExceptionGroup[BaseException], port: int, broker_port: i
         return str(error)
     if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
         return f"port {port} or {broker_port} is in use: stop what listens there, or choose others with --port"
+    if isinstance(error, TrimqError):
+        return f"the broker cannot reach its name server: {error}"
     if isinstance(error, OSError | ValueError):
         return f"cannot start in {directory}: {error}"
     return None

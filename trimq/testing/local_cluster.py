@@ -1,6 +1,6 @@
 """A cluster of real processes on this machine: one name server, three broker nodes, state in one folder.
 
-`deploy/run3.sh`, the drills and the tests of applications all use `LocalCluster`. The folder is the truth:
+`trimq cluster`, the drills and the tests of applications all use `LocalCluster`. The folder is the truth:
 `cluster.json` holds the ports, the command lines and the pids, so that every later command, in any other process,
 finds the cluster again. Processes run detached and survive the one that started them.
 
@@ -30,6 +30,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from broker.config import ConfigError, parse_settings
 from trimq.remoting.client import SCHEME
 from trimq.remoting.websocket import PORT_OFFSET
 from trimq.testing.faulty_broker import InjectedFaults, write_faults
@@ -235,6 +236,8 @@ class LocalCluster:
     """Where the nodes run, if each has a network of its own. Lasts as long as who made it; not part of the state."""
     pids: dict[str, int] = field(default_factory=dict)
     """Process name (`namesrv` or a node) to pid, for what was started and not yet stopped."""
+    notices: tuple[str, ...] = ()
+    """After `create`: warnings about `extra`, such as unknown keys."""
 
     # --- made and found -------------------------------------------------------------------------------------------
 
@@ -254,7 +257,7 @@ class LocalCluster:
     ) -> LocalCluster:
         """Write the configuration of a new cluster. `base_port` 0 finds a free block.
 
-        Raises ClusterError when a port is taken; nothing is started.
+        Raises ClusterError when a port is taken or a setting is invalid; nothing is started.
         """
         if base_port == 0:
             layout = free_layout(nodes=nodes, groups=groups)
@@ -266,7 +269,6 @@ class LocalCluster:
                     f"port {taken} is in use; stop what holds it, or choose another block with --base-port "
                     "(0 finds a free one)"
                 )
-        directory.mkdir(parents=True, exist_ok=True)
         cluster = cls(
             directory=directory.resolve(),
             layout=layout,
@@ -280,6 +282,10 @@ class LocalCluster:
             hosts=dict(namespaces.hosts) if namespaces else {},
             namespaces=namespaces,
         )
+        try:
+            cluster.notices = parse_settings(cluster._settings(0, 0)).notices
+        except ConfigError as error:
+            raise ClusterError(str(error)) from None
         cluster.write_configuration()
         cluster.save()
         return cluster
@@ -291,11 +297,13 @@ class LocalCluster:
         try:
             state: dict[str, Any] = json.loads(path.read_text())
         except FileNotFoundError:
-            raise ClusterError(f"no cluster in {directory}: start one with deploy/run3.sh up") from None
+            raise ClusterError(f"no cluster in {directory}: start one with `trimq cluster up`") from None
         except (OSError, ValueError) as error:
-            raise ClusterError(f"{path} cannot be read ({error}); deploy/run3.sh wipe starts afresh") from error
+            raise ClusterError(f"{path} cannot be read ({error}); `trimq cluster wipe` deletes the cluster") from error
         if state.get("version") != _VERSION:
-            raise ClusterError(f"{path} was written by another version of trimq; deploy/run3.sh wipe starts afresh")
+            raise ClusterError(
+                f"{path} was written by another version of trimq; `trimq cluster wipe` deletes the cluster"
+            )
         return cls(
             directory=directory.resolve(),
             layout=Layout(base_port=state["base_port"], nodes=len(state["nodes"]), groups=len(state["groups"])),
@@ -377,27 +385,31 @@ class LocalCluster:
             f"kvConfigPath={kv_path}\nbindAddress={self.host('namesrv')}\n"
             + "".join(f"{key}={self.extra[key]}\n" for key in _SHARED if key in self.extra)
         )
-        peers = ";".join(f"{node}-{self.host(node)}:{self.layout.peer(i)}" for i, node in enumerate(self.nodes))
         for j, group in enumerate(self.groups):
             for i, node in enumerate(self.nodes):
-                settings = {
-                    "brokerClusterName": "DefaultCluster",
-                    "brokerName": group,
-                    "brokerIP1": self.host(node),
-                    "bindAddress": self.host(node),
-                    "listenPort": str(self.layout.client(i, j)),
-                    "namesrvAddr": self.namesrv_address,
-                    "storePathRootDir": str(self.store_path(node, group)),
-                    "mapedFileSizeCommitLog": str(_SEGMENT_BYTES),
-                    "flushDiskType": "ASYNC_FLUSH" if self.flush == "async" else "SYNC_FLUSH",
-                    "dLegerSelfId": node,
-                    **(self._raft_settings(group, j, peers) if self.strategy == "raft" else self._slave_settings(i, j)),
-                    **self.extra,
-                }
-                text = "".join(f"{key}={value}\n" for key, value in settings.items())
+                text = "".join(f"{key}={value}\n" for key, value in self._settings(i, j).items())
                 self.configuration_path(node, group).write_text(text)
 
-    def _raft_settings(self, group: str, j: int, peers: str) -> dict[str, str]:
+    def _settings(self, i: int, j: int) -> dict[str, str]:
+        """The replica of group j on node i."""
+        node, group = self.nodes[i], self.groups[j]
+        return {
+            "brokerClusterName": "DefaultCluster",
+            "brokerName": group,
+            "brokerIP1": self.host(node),
+            "bindAddress": self.host(node),
+            "listenPort": str(self.layout.client(i, j)),
+            "namesrvAddr": self.namesrv_address,
+            "storePathRootDir": str(self.store_path(node, group)),
+            "mapedFileSizeCommitLog": str(_SEGMENT_BYTES),
+            "flushDiskType": "ASYNC_FLUSH" if self.flush == "async" else "SYNC_FLUSH",
+            "dLegerSelfId": node,
+            **(self._raft_settings(group, j) if self.strategy == "raft" else self._slave_settings(i, j)),
+            **self.extra,
+        }
+
+    def _raft_settings(self, group: str, j: int) -> dict[str, str]:
+        peers = ";".join(f"{node}-{self.host(node)}:{self.layout.peer(i)}" for i, node in enumerate(self.nodes))
         return {
             "enableDLegerCommitLog": "true",
             "dLegerGroup": group,
@@ -461,7 +473,7 @@ class LocalCluster:
         self.check_process(name)
         pid = self.pids.get(name)
         if pid is None or not send_signal(pid, self.token, number):
-            raise ClusterError(f"{name} does not run")
+            raise ClusterError(f"{name} is not running")
 
     def kill(self, *names: str) -> None:
         """kill -9, and wait until the processes are gone."""

@@ -1,4 +1,4 @@
-"""The status of every replica of a local cluster: the figures of `run3.sh status` and of a drill's rounds.
+"""The status of every replica of a local cluster: the figures of `trimq cluster status` and of a drill's rounds.
 
 Each replica speaks only for itself (its role, its marks), so all are asked, at once, and their answers are joined;
 one that is dead or paused just does not answer in time.

@@ -40,6 +40,8 @@ __all__ = ["AccountAdmin"]
 
 log = logging.getLogger(__name__)
 
+LOOK = Policy("Cluster:*", ("Get",))
+"""What `trimq account add --look` grants."""
 FIRST_AGAIN_S = 1.0
 IN_USE_S = 3_600.0
 """An older secret that was seen within this time is not taken away without being asked for."""
@@ -300,6 +302,9 @@ class AccountAdmin(Feature):
             for each in (config.first_account, config.inner_account)
             if each is not None
         }
+        if (login := config.monitoring_account) is not None:
+            monitoring = Account(login.user, (Secret(login.secret, now),), policies=(LOOK,))
+            named[login.user] = monitoring, "as the configuration says"
         if config.acl and config.acl_file:
             named = {**await self._taken_over(config.acl_file, has_admin=bool(named)), **named}
         while missing := [each for name, each in named.items() if self._find(name) is None]:

@@ -139,18 +139,20 @@ class StatusPage:
         return kind.lower() == b"basic" and self._access.may_inspect(user, secret, getattr(stream, "peer", ""))
 
 
-async def serve_pages(listeners: trio.Nursery, network: Network, parts: Parts, port: int, more: More = tuple) -> None:
-    """Start the HTTP pages beside the client `port`. A port in use is a warning here: the broker works without them."""
+async def serve_pages(listeners: trio.Nursery, network: Network, parts: Parts, port: int, more: More = tuple) -> int:
+    """Start the HTTP pages beside the client `port`. Returns their port, or 0 with a warning if it is in use."""
     config = parts.config
     wanted = config.metrics_port or (port + STATUS_PAGE_OFFSET if config.listen_port else 0)
     page = StatusPage(make_pages(parts, more), parts.access, config.tls)
     try:
-        await listeners.start(partial(page.serve, network, config.bind_address, wanted))
+        bound: int = await listeners.start(partial(page.serve, network, config.bind_address, wanted))
     except OSError as error:
         log.warning(
             "no status page: its port cannot be bound (metricsPort chooses another, -1 none)",
             extra={"port": wanted, "error": error.strerror or str(error)},
         )
+        return 0
+    return bound
 
 
 def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:

@@ -1,5 +1,5 @@
 """One drill from start to verdict: a cluster, load, rounds of faults, a quiet time, the final read, the judgement.
-`run3.sh drill` and `trimq drill` are `run_drill`.
+`trimq cluster drill` calls `run_drill`.
 
 The victim is chosen by role, not by name: the ready leader of the group whose turn it is. A fault is struck in two
 calls, `strike` and `repair`, so that the runner can note the moment of the blow itself: `strike` returns the reading of

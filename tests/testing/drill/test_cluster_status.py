@@ -1,4 +1,4 @@
-"""`run3.sh status` exits with status 0 only for a cluster that it saw serving."""
+"""`trimq cluster status` exits with status 0 only for a cluster that it saw serving."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.computes]
 
 def status(cluster: LocalCluster) -> tuple[int, str, str]:
     """Exit status, state of the only group, and the error line."""
-    command = [sys.executable, "-m", "trimq.testing.run3", "status", "--json", "--dir", str(cluster.directory)]
+    command = [sys.executable, "-m", "trimq", "cluster", "status", "--json", "--dir", str(cluster.directory)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     return done.returncode, json.loads(done.stdout)["groups"]["broker-a"]["state"], done.stderr.strip()
 
@@ -33,4 +33,4 @@ def test_status_tells_healthy_unknown_and_unhealthy_apart(tmp_path: Path) -> Non
         assert (code, state) == (1, "unknown")
         assert "the request is not signed" in error
         cluster.kill(*cluster.processes)
-        assert status(cluster) == (1, "unhealthy", "run3: the name server does not respond; broker-a has no leader")
+        assert status(cluster) == (1, "unhealthy", "trimq: the name server does not respond; broker-a has no leader")

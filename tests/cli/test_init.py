@@ -1,0 +1,152 @@
+"""`trimq init` and `trimq certs`. `tests/interop/test_init.py` runs such a cluster from a wheel."""
+
+from __future__ import annotations
+
+import ssl
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import yaml
+from click.testing import CliRunner
+
+import namesrv.config
+from broker.config import ConfigError, Strategy, load_config, parse_settings
+from trimq.cli import main
+
+ROOT = Path(__file__).resolve().parents[2]
+LONG = f"trimq-0.{'a-long-namespace-' * 3}x.svc.cluster.example"
+HOSTS = ["10.0.0.1", "fd00::2", LONG]
+
+
+def run(*arguments):
+    return CliRunner().invoke(main, list(map(str, arguments)))
+
+
+def contents(directory):
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+@pytest.fixture(scope="module")
+def written(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("init") / "my cluster's files"
+    result = run("init", *HOSTS, "--dir", directory)
+    assert result.exit_code == 0, result.output
+    return directory, result.output
+
+
+def handshake(authority, certificate, key, host):
+    client = ssl.create_default_context(cafile=authority)
+    client.verify_flags |= ssl.VERIFY_X509_STRICT  # the default from Python 3.13
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    server.load_cert_chain(certificate, key)
+    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = client.wrap_bio(down, up, server_hostname=host), server.wrap_bio(up, down, server_side=True)
+    for end in ends * 2:
+        with suppress(ssl.SSLWantReadError):
+            end.do_handshake()
+    assert ends[0].getpeercert()
+
+
+def test_each_machine_has_a_complete_secured_configuration(written):
+    directory, _ = written
+    keys = set()
+    for host in HOSTS:
+        loaded = load_config(directory / host / "broker.conf", environment={})
+        names, notices = namesrv.config.read(directory / host / "namesrv.conf")
+        broker = loaded.config
+        assert not loaded.notices
+        assert not notices
+        assert broker.replication is Strategy.RAFT
+        assert [peer.host.strip("[]") for peer in broker.peers] == HOSTS
+        assert broker.own_peer.host.strip("[]") == host
+        assert len(broker.namesrv) == 3
+        assert (broker.accounts_required, broker.peers_proven, broker.tls.required, names.tls.required) == (True,) * 4
+        keys |= {broker.inner_account, names.inner_client_authentication_credentials}
+        files = [directory / host / each for each in (broker.tls_trusted, broker.tls_certificate, broker.tls_key)]
+        handshake(*files, host)
+        with pytest.raises(ssl.SSLCertVerificationError):
+            handshake(*files, "10.0.0.9")
+    assert len(keys) == 1
+
+
+def test_clients_and_prometheus_have_their_accounts(written):
+    directory, _ = written
+    broker = load_config(directory / HOSTS[0] / "broker.conf").config
+    script = '. ./admin.env; printf "%s\\n" "$TRIMQ_USER" "$TRIMQ_SECRET" "$TRIMQ_CA" "$NAMESRV_ADDR"'
+    user, secret, authority, servers = subprocess.check_output(
+        ["sh", "-c", script], cwd=directory, text=True
+    ).splitlines()
+    assert (user, secret) == (broker.first_account.user, broker.first_account.secret)
+    assert Path(authority).read_text() == (directory / HOSTS[0] / "ca.pem").read_text()
+    assert servers == f"10.0.0.1:9876;[fd00::2]:9876;{LONG}:9876"
+    (job,) = yaml.safe_load((directory / "prometheus/prometheus.yml").read_text())["scrape_configs"]
+    login = job["basic_auth"]["username"], (directory / "prometheus" / job["basic_auth"]["password_file"]).read_text()
+    assert login == (broker.monitoring_account.user, broker.monitoring_account.secret)
+    assert (directory / "prometheus/alerts.yml").read_text() == (ROOT / "deploy/monitoring/alerts.yml").read_text()
+
+
+def test_secrets_are_private_unique_and_not_printed(written, tmp_path):
+    directory, output = written
+    broker = load_config(directory / HOSTS[0] / "broker.conf").config
+    secrets = {each.secret for each in (broker.first_account, broker.inner_account, broker.monitoring_account)}
+    assert len(secrets) == 3
+    assert not any(secret in output for secret in secrets)
+    for path in (directory, *directory.rglob("*")):
+        assert path.suffix in (".pem", ".srl") or not path.stat().st_mode & 0o077, path
+    assert list(directory.rglob("ca.key")) == [directory / "ca/ca.key"]
+
+
+def test_nothing_is_overwritten(written):
+    directory, _ = written
+    before = contents(directory)
+    result = run("init", *HOSTS, "--dir", directory)
+    assert (result.exit_code, "is not empty" in result.stderr) == (1, True)
+    assert contents(directory) == before
+
+
+@pytest.mark.parametrize(
+    "hosts",
+    [
+        [],
+        *([host] for host in ("A.", "b:10911", "../x", "x\nlistenPort=1", "x;y", "ca", "prometheus", "*.example")),
+        *([host] for host in ("0.0.0.0", "10.0.0.256", "队列.example", "", "x." * 130 + "x", "fe80::1%eth0")),
+    ],
+)
+def test_invalid_hosts_are_refused_before_anything_is_written(hosts, tmp_path):
+    result = run("init", "a", "b", *hosts, "--dir", tmp_path / "new")
+    assert (result.exit_code, len(result.stderr.splitlines())) == (2, 1)
+    assert not (tmp_path / "new").exists()
+
+
+def test_a_failure_leaves_no_partial_cluster(tmp_path, monkeypatch):
+    monkeypatch.setenv("PATH", "")
+    result = run("init", *HOSTS, "--dir", tmp_path)
+    assert (result.exit_code, "openssl" in result.stderr) == (1, True)
+    assert not list(tmp_path.iterdir())
+
+
+def test_certs_takes_long_names_and_wildcards_and_renews_with_the_same_authority(tmp_path):
+    assert len(LONG) > 64
+    assert run("certs", tmp_path, LONG, "*.mq.example").exit_code == 0
+    before = contents(tmp_path)
+    assert run("certs", tmp_path, LONG).exit_code == 0
+    assert run("certs", tmp_path, "ca").exit_code == 2
+    assert (tmp_path / f"{LONG}.pem").read_bytes() != before[tmp_path / f"{LONG}.pem"]
+    assert (tmp_path / "ca.key").read_bytes() == before[tmp_path / "ca.key"]
+    for name, host in ((LONG, LONG), ("*.mq.example", "a.mq.example")):
+        handshake(tmp_path / "ca.pem", tmp_path / f"{name}.pem", tmp_path / f"{name}.key", host)
+
+
+@pytest.mark.parametrize("admin", ["", '{"username":"prometheus","password":"another secret"}'])
+def test_the_monitoring_account_needs_a_separate_admin(admin):
+    monitoring = '{"username":"prometheus","password":"a long secret"}'
+    with pytest.raises(ConfigError, match="initMonitoringUser needs an admin"):
+        parse_settings({"initMonitoringUser": monitoring, "initAuthenticationUser": admin})
+
+
+def test_node_needs_the_directory_of_one_machine(written, monkeypatch):
+    monkeypatch.chdir(written[0])
+    result = run("node", ".")
+    assert (result.exit_code, "one machine's directory" in result.stderr) == (2, True)

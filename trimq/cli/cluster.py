@@ -1,0 +1,384 @@
+"""`trimq cluster`: three nodes on this machine, for trying out replication and failures.
+
+Every command but `up` finds the cluster through `DIR/cluster.json`. `deploy/run3.sh` installs trimq and calls this.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+import signal
+from collections.abc import Callable
+from functools import wraps
+from pathlib import Path
+from typing import Any
+
+import click
+import trio
+from click.core import ParameterSource
+
+import trimq
+from trimq.cli.drill import drill
+from trimq.cli.output import echo, fail, json_option, print_table, read_properties
+from trimq.errors import TrimqError, first_cause
+from trimq.remoting.client import login_of, open_remoting_client
+from trimq.remoting.system import AnyioNetwork
+from trimq.testing.local_cluster import DEFAULT_BASE_PORT, STATE_FILE, ClusterError, LocalCluster
+from trimq.testing.status import ObservedGroup, name_server_responds, observe, query, wait_ready
+
+__all__ = ["command"]
+
+DEFAULT_DIR = "~/.trimq/cluster"
+START_TIMEOUT_S = 90.0
+DEMO_TOPIC = "trimq-demo"
+DEMO_MESSAGES = 1000
+DEMO_TIMEOUT_S = 30.0
+ACKNOWLEDGED_BY = {"raft": "a majority", "sync": "the master and a slave", "async": "the master"}
+
+
+class _Commands(click.Group):
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(self.commands)
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """For `deploy/run3.sh`, which passes `--root` first, the default command is `up`."""
+        at = 0
+        while args[at : at + 1] == ["--root"]:
+            at += 2
+        if at and (at >= len(args) or (args[at].startswith("-") and args[at] not in ctx.help_option_names)):
+            args = [*args[:at], "up", *args[at:]]
+        return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: click.Context) -> Any:  # Any: click's own
+        try:
+            return super().invoke(ctx)
+        except (ClusterError, TrimqError, OSError) as error:
+            fail(str(error))
+
+
+@click.group("cluster", cls=_Commands)
+@click.option("--root", type=click.Path(path_type=Path), hidden=True)
+@click.pass_context
+def command(ctx: click.Context, root: Path | None) -> None:
+    """Run a name server and three replicated nodes on this machine.
+
+    The cluster listens on loopback and keeps running in the background. For separate machines, see `trimq init`.
+    """
+    default = Path(DEFAULT_DIR).expanduser() if root is None else root.resolve() / ".run3"
+    ctx.default_map = {name: {"directory": default} for name in command.commands}
+
+
+_directory_option = click.option(
+    "--dir",
+    "directory",
+    type=click.Path(file_okay=False, path_type=Path),
+    show_default=True,
+    help="Directory with the cluster's configuration, data and logs.",
+)
+
+
+def _with_cluster(function: Callable[..., None]) -> Callable[..., None]:
+    """Pass the existing cluster in `--dir` as the first argument."""
+
+    @_directory_option
+    @click.option("--base-port", type=int, hidden=True)
+    @wraps(function)
+    def load(directory: Path, base_port: int | None, **options: object) -> None:
+        function(_load(directory, base_port), **options)
+
+    return load
+
+
+def _load(directory: Path, base_port: int | None) -> LocalCluster:
+    cluster = LocalCluster.load(directory)
+    if base_port and base_port != cluster.layout.base_port:
+        raise ClusterError(f"the cluster in {cluster.directory} has base port {cluster.layout.base_port}")
+    return cluster
+
+
+@command.command()
+@_directory_option
+@click.option(
+    "--base-port",
+    type=click.IntRange(0, 64_000),
+    help=f"The name server's port; the nodes use ports above it. 0 picks free ones.  [default: {DEFAULT_BASE_PORT}]",
+)
+@click.option("--groups", type=click.IntRange(1, 20), default=3, show_default=True, help="Number of replica groups.")
+@click.option(
+    "--strategy",
+    type=click.Choice(list(ACKNOWLEDGED_BY)),
+    default="raft",
+    show_default=True,
+    help="Replicate through Raft, or from a master to slaves.",
+)
+@click.option(
+    "--flush",
+    type=click.Choice(["sync", "async"]),
+    default="sync",
+    show_default=True,
+    help="Whether an acknowledgement waits for fsync.",
+)
+@click.option("--no-demo", is_flag=True, help=f"Do not send and consume {DEMO_MESSAGES:,} test messages.")
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="A broker setting for a new cluster.")
+@click.pass_context
+def up(
+    ctx: click.Context,
+    directory: Path,
+    base_port: int | None,
+    groups: int,
+    strategy: str,
+    flush: str,
+    no_demo: bool,
+    settings: tuple[str, ...],
+) -> None:
+    """Start the cluster, or those of its nodes that are down."""
+    extra = {key.strip(): value.strip() for key, value in read_properties(settings, "--set").items()}
+    if not all(extra) or not all(extra.values()):
+        fail("--set needs KEY=VALUE", 2)
+    if (directory / STATE_FILE).exists():
+        cluster = _load(directory, base_port)
+        _check_unchanged(ctx, cluster, extra)
+        if not any(map(cluster.running, cluster.processes)):
+            cluster.pids.clear()
+    else:
+        port = DEFAULT_BASE_PORT if base_port is None else base_port
+        cluster = LocalCluster.create(
+            directory, base_port=port, groups=groups, strategy=strategy, flush=flush, extra=extra
+        )
+        for notice in cluster.notices:
+            echo(f"trimq: {notice}", err=True)
+    starting = [name for name in cluster.processes if not cluster.running(name)]
+    cluster.start()
+    try:
+        observed = trio.run(_wait_until_up, cluster, not no_demo)
+    except (ClusterError, TrimqError):
+        if starting:
+            cluster.stop(*reversed(starting))
+        raise
+    _print_status(cluster, observed)
+    _print_next_steps(ctx, cluster)
+
+
+def _check_unchanged(ctx: click.Context, cluster: LocalCluster, extra: dict[str, str]) -> None:
+    """Refuse options that an existing cluster would ignore."""
+    existing = {"groups": len(cluster.groups), "strategy": cluster.strategy, "flush": cluster.flush}
+    changed = [
+        f"--{name}"
+        for name, value in existing.items()
+        if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE and ctx.params[name] != value
+    ]
+    if not extra.items() <= cluster.extra.items():
+        changed.append("--set")
+    if changed:
+        raise ClusterError(
+            f"{', '.join(changed)} cannot change the existing cluster in {cluster.directory}:"
+            " wipe it, or choose another --dir"
+        )
+
+
+async def _wait_until_up(cluster: LocalCluster, demo: bool) -> dict[str, ObservedGroup]:
+    async with open_remoting_client(AnyioNetwork(), **login_of(os.environ)) as client:
+        with trio.move_on_after(START_TIMEOUT_S) as timeout:
+            await wait_ready(client, cluster, all_replicas=True)
+        if timeout.cancelled_caught:
+            raise ClusterError(
+                f"not every replica group had a leader after {START_TIMEOUT_S:.0f} s: see {cluster.directory / 'logs'}"
+            )
+        if demo:
+            try:
+                await _send_and_consume(cluster)
+            except* (TrimqError, trio.TooSlowError) as errors:
+                reason = str(first_cause(errors)) or f"timed out after {DEMO_TIMEOUT_S:.0f} s"
+            else:
+                reason = ""
+            if reason:
+                raise ClusterError(f"the test messages failed (--no-demo skips them): {reason}")
+        return await observe(client, cluster)
+
+
+async def _send_and_consume(cluster: LocalCluster) -> None:
+    start = trio.current_time()
+    run_id = trimq.Message(topic=DEMO_TOPIC, body=b"").id.encode()  # an earlier run may have left messages
+    received: set[bytes] = set()
+    all_received = trio.Event()
+
+    async def handle(message: trimq.Received) -> None:
+        if message.body.startswith(run_id):
+            received.add(message.body)
+        if len(received) == DEMO_MESSAGES:
+            all_received.set()
+
+    with trio.fail_after(DEMO_TIMEOUT_S):
+        async with (
+            trimq.connect(cluster.namesrv_address) as mq,
+            mq.subscribe(DEMO_TOPIC, group="trimq-demo-readers", start=trimq.Start.LAST) as consumer,
+            trio.open_nursery() as nursery,
+        ):
+            await nursery.start(consumer.run, handle)
+            async with mq.producer() as producer, producer.stream() as stream:
+                for number in range(DEMO_MESSAGES):
+                    await stream.send(trimq.Message(topic=DEMO_TOPIC, body=b"%s %d" % (run_id, number)))
+            sent_s = trio.current_time() - start
+            await all_received.wait()
+            echo(
+                f"{DEMO_MESSAGES} messages sent in {sent_s:.2f} s, each acknowledged by"
+                f" {ACKNOWLEDGED_BY[cluster.strategy]}; all consumed after {trio.current_time() - start:.2f} s."
+            )
+            nursery.cancel_scope.cancel()
+
+
+@command.command()
+@_with_cluster
+@json_option
+def status(cluster: LocalCluster, as_json: bool) -> None:
+    """Show the leaders and each replica's progress.
+
+    The exit status is 1 if a replica group has no leader, the name server is down, or a running replica does not
+    report its state.
+    """
+    groups = query(cluster)
+    if as_json:
+        found = {"namesrv": cluster.namesrv_address, "groups": {g.name: g.as_json() for g in groups.values()}}
+        click.echo(json.dumps(found))
+    else:
+        _print_status(cluster, groups)
+        echo(", ".join(f"{group.name} is {group.state}" for group in groups.values()))
+    problems = [] if name_server_responds(cluster) else ["the name server does not respond"]
+    for group in groups.values():
+        if group.state == "unknown":
+            refusal = next((each["detail"] for each in group.replicas.values() if each["role"] == "unknown"), "")
+            problems.append(f"the state of {group.name} is unknown: {refusal or 'a running replica does not respond'}")
+        elif group.leader is None:
+            problems.append(f"{group.name} has no leader")
+    if problems:
+        raise ClusterError("; ".join(problems))
+
+
+@command.command()
+@_with_cluster
+@click.argument("victim", metavar="NODE|leader")
+@click.option("--group", help="The replica group whose leader is killed.  [default: broker-a]")
+def kill(cluster: LocalCluster, victim: str, group: str | None) -> None:
+    """Kill a node, or the leader, with SIGKILL."""
+    node = victim
+    if victim == "leader":
+        group = group or cluster.groups[0]
+        if group not in cluster.groups:
+            raise ClusterError(f"there is no replica group {group!r}; there are {', '.join(cluster.groups)}")
+        leader = query(cluster)[group].leader
+        if leader is None:
+            raise ClusterError(f"{group} has no leader at the moment")
+        node = leader
+    cluster.kill(node)
+    echo(f"killed {node}")
+
+
+command.add_command(drill)
+
+
+@command.command()
+@_with_cluster
+def down(cluster: LocalCluster) -> None:
+    """Stop the cluster and keep its data."""
+    cluster.stop()
+    echo(f"down; the data stays in {cluster.directory}")
+
+
+@command.command()
+@_directory_option
+@click.option("--base-port", type=int, hidden=True)
+def wipe(directory: Path, base_port: int | None) -> None:
+    """Stop the cluster and delete its directory."""
+    if not directory.exists():
+        return
+    if not (directory / STATE_FILE).exists():
+        raise ClusterError(f"{directory} has no {STATE_FILE}, so it is not deleted")
+    try:
+        _load(directory, base_port).stop()
+    except ClusterError as error:
+        echo(f"trimq: {error}", err=True)
+    shutil.rmtree(directory)
+
+
+@command.command()
+@_with_cluster
+@click.argument("node", required=False)
+@click.option("--lines", type=click.IntRange(0), default=20, show_default=True, help="Lines to show of each log.")
+def logs(cluster: LocalCluster, node: str | None, lines: int) -> None:
+    """Show the end of a node's log, or of all logs."""
+    for name in [cluster.check_process(node)] if node else cluster.processes:
+        echo(f"== {cluster.log_path(name)}", *cluster.last_words(name, lines=lines).splitlines())
+
+
+@command.command()
+@_with_cluster
+@click.argument("node")
+def start(cluster: LocalCluster, node: str) -> None:
+    """Start a node that is down."""
+    if cluster.running(cluster.check_process(node)):
+        raise ClusterError(f"{node} is already running")
+    cluster.start(node)
+    echo(f"started {node}, pid {cluster.pids[node]}")
+
+
+@command.command()
+@_with_cluster
+@click.argument("node")
+def stop(cluster: LocalCluster, node: str) -> None:
+    """Stop a node gracefully."""
+    if not cluster.running(cluster.check_process(node)):
+        raise ClusterError(f"{node} is not running")
+    cluster.stop(node)
+    echo(f"stopped {node}")
+
+
+@command.command()
+@_with_cluster
+@click.argument("node")
+def pause(cluster: LocalCluster, node: str) -> None:
+    """Suspend a node with SIGSTOP."""
+    cluster.signal(node, signal.SIGSTOP)
+    echo(f"paused {node}")
+
+
+@command.command()
+@_with_cluster
+@click.argument("node")
+def resume(cluster: LocalCluster, node: str) -> None:
+    """Resume a suspended node."""
+    cluster.signal(node, signal.SIGCONT)
+    echo(f"resumed {node}")
+
+
+def _print_status(cluster: LocalCluster, groups: dict[str, ObservedGroup]) -> None:
+    figures = ("term", "last", "commit", "dispatched")
+    rows = []
+    for group in groups.values():
+        for node, replica in group.replicas.items():
+            role = "unknown" if replica.get("silent") else replica["role"]
+            if role == "leader" and not replica["ready"]:
+                role = "leader, not ready"
+            pid = "-" if role == "down" else replica["pid"]
+            rows.append([group.name, node, role, replica["addr"], pid, *(replica.get(key, "-") for key in figures)])
+    echo(f"name server {cluster.namesrv_address}")
+    print_table(["group", "node", "role", "address", "pid", *figures], rows)
+
+
+def _print_next_steps(ctx: click.Context, cluster: LocalCluster) -> None:
+    from_checkout = ctx.parent is not None and ctx.parent.params["root"] is not None
+    program, own = (".venv/bin/trimq", "deploy/run3.sh") if from_checkout else ("trimq", "trimq cluster")
+    is_default = ctx.get_parameter_source("directory") is ParameterSource.DEFAULT_MAP
+    where = "" if is_default else f" --dir {shlex.quote(str(cluster.directory))}"
+    steps = {
+        f"{program} send -n {cluster.namesrv_address} orders hello": "send a message",
+        f"{program} consume -n {cluster.namesrv_address} orders": "print messages",
+        f"{own} kill leader{where}": "another node takes over",
+        f"{own} status{where}": "show the leaders",
+        f"{own} drill --rounds 5{where}": "kill leaders under load",
+        f"{own} down{where}": "stop, and keep the data",
+    }
+    width = max(map(len, steps))
+    echo("", "The cluster runs in the background. Try:")
+    echo(*(f"  {step:{width}}  # {effect}" for step, effect in steps.items()))

@@ -1,0 +1,104 @@
+# Alerts for Prometheus: add this file to `rule_files`. What each of them asks of you is in docs/operations.md.
+groups:
+  - name: trimq
+    rules:
+      # A replica that is down exports nothing, so the other rules stay silent. These three cover that case.
+      - alert: TrimqReplicaUnreachable
+        expr: up{job="trimq"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped: it is down, or refuses the login. Its state is unknown."
+      - alert: TrimqGroupDown
+        expr: >-
+          group by (cluster, node_id) (max_over_time(trimq_leader[1d]))
+          unless group by (cluster, node_id) (trimq_leader)
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: "No replica of {{ $labels.node_id }} can be scraped. See `trimq doctor`."
+      - alert: TrimqNoMetrics
+        expr: absent(trimq_leader)
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "No broker can be scraped: check the brokers, the targets and basic_auth."
+      - alert: TrimqNoLeader
+        expr: max by (cluster, node_id) (trimq_leader) == 0
+        for: 15s
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.node_id }} has no leader: nothing can be sent there. See `trimq admin group list`."
+      - alert: TrimqNextFailureStopsWrites
+        expr: max by (cluster, node_id) (trimq_spare_voters) < 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} has no replica to spare: bring the missing one back."
+      - alert: TrimqReplicaBehind
+        expr: max by (cluster, node_id, peer) (trimq_replica_lag_bytes) > 268435456
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.peer }} lacks {{ $value | humanize1024 }}B of the log of {{ $labels.node_id }}."
+      - alert: TrimqLeadersChange
+        expr: max by (cluster, node_id) (changes(trimq_term[15m])) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} had {{ $value }} elections in 15 minutes: a machine stalls, or the network fails."
+      - alert: TrimqSlowDisk
+        expr: >-
+          histogram_quantile(0.99,
+          sum by (cluster, node_id, replica, le) (rate(trimq_disk_write_seconds_bucket[5m]))) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.replica }} ({{ $labels.node_id }}) needs {{ $value }} s for a write."
+      - alert: TrimqProcessorTaken
+        expr: >-
+          histogram_quantile(0.99,
+          sum by (cluster, node_id, replica, le) (rate(trimq_loop_late_seconds_bucket[5m]))) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.replica }} ({{ $labels.node_id }}) gets its turn {{ $value }} s late."
+      - alert: TrimqSendsRefused
+        expr: sum by (cluster, node_id) (rate(trimq_put_refused_total[5m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} refuses messages: the clients' logs have the reason."
+      - alert: TrimqDiskFills
+        expr: trimq_disk_free_bytes / (trimq_disk_free_bytes + rocketmq_storage_size_bytes) < 0.1
+        for: 2m
+        labels: {severity: page}
+        annotations:
+          summary: "Less than a tenth of the disk of {{ $labels.replica }} ({{ $labels.node_id }}) is free."
+      - alert: TrimqConsumersLate
+        expr: >-
+          max by (cluster, consumer_group, topic)
+          (rocketmq_consumer_lag_latency_milliseconds{is_system="false"}) > 600000
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.consumer_group }} is {{ $value }} ms behind in {{ $labels.topic }}."
+      - alert: TrimqDeadLetters
+        # The second term covers a series whose first sample is already above 0.
+        expr: >-
+          sum by (cluster, node_id) (increase(rocketmq_send_to_dlq_messages_total[10m]) > 0
+          or (rocketmq_send_to_dlq_messages_total > 0
+          unless last_over_time(rocketmq_send_to_dlq_messages_total[1h] offset 10m))) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Messages were given up: `trimq admin dlq list -g GROUP` shows them."
+      - alert: TrimqBackgroundTaskFails
+        expr: sum by (cluster, node_id) (increase(trimq_task_failures_total[10m])) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "A background task of {{ $labels.node_id }} fails: its log has the traceback."
+      - alert: TrimqMessagesPassAGroupBy
+        expr: max by (cluster, node_id) (trimq_groups_subscribed_differently + trimq_client_ids_doubled) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: "A consumer group gets only part of its messages: `trimq admin consumerProgress` names it."

@@ -1,0 +1,100 @@
+"""A private certificate authority, and certificates for servers. The `openssl` program creates them."""
+
+from __future__ import annotations
+
+import ipaddress
+import re
+import shutil
+import subprocess
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from trimq.errors import BadRequest
+
+__all__ = ["VALID_DAYS", "check_host", "is_address", "issue"]
+
+VALID_DAYS = 825
+"""The longest validity that macOS accepts."""
+
+_NEW_KEY = (
+    "-newkey",
+    "ec",
+    "-pkeyopt",
+    "ec_paramgen_curve:prime256v1",
+    "-pkeyopt",
+    "ec_param_enc:named_curve",
+    "-nodes",
+)
+"""Every client supports this curve, and a handshake costs a server much less than with RSA."""
+_COMMON_NAME_MAX = 64
+"""X.509's limit. Clients verify the alternative name, which has none."""
+_HOST_MAX = 251
+"""So that `HOST.pem` is a valid file name."""
+_HOST_NAME = re.compile(r"(\*\.)?\w[\w-]{0,62}(\.\w[\w-]{0,62})*\.?", re.ASCII)
+
+
+def is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return "%" not in host  # a certificate cannot name an interface
+
+
+def check_host(host: str) -> None:
+    """Raise `BadRequest` unless a certificate can be issued for `host`."""
+    if len(host) > _HOST_MAX:
+        raise BadRequest(f"a host name can have at most {_HOST_MAX} characters: {host[:40]!r}... has {len(host)}")
+    if host.lower() == "ca":
+        raise BadRequest("the files of the host 'ca' would replace the certificate authority's: use its full name")
+    if not is_address(host) and (not _HOST_NAME.fullmatch(host) or host.replace(".", "").isdigit()):
+        raise BadRequest(f"{host!r} is neither an IP address nor an ASCII host name, without a port")
+
+
+def issue(directory: Path, hosts: list[str]) -> None:
+    """Write `HOST.pem` and `HOST.key` for each host, signed by the directory's `ca.pem` and `ca.key`.
+
+    Creates the authority if there is none. Raises `BadRequest` for an invalid host, and `OSError`.
+    """
+    for host in hosts:
+        check_host(host)
+    if shutil.which("openssl") is None:
+        raise OSError("certificates need the program openssl, which is not installed")
+    directory.mkdir(parents=True, exist_ok=True)
+    authority, authority_key = directory.absolute() / "ca.pem", directory.absolute() / "ca.key"
+    if authority.exists() != authority_key.exists():
+        raise OSError(f"{directory} has only one of ca.pem and ca.key; both are needed to sign a certificate")
+    # New keys are private from the start, and a failure leaves existing certificates unchanged.
+    with TemporaryDirectory(dir=directory.absolute()) as temporary:
+        work = Path(temporary)
+        if not authority.exists():
+            _openssl(
+                work, "req", "-x509", *_NEW_KEY, "-days", "3650", "-subj", "/CN=trimq certificate authority",
+                "-addext", "keyUsage=critical,keyCertSign,cRLSign", "-keyout", "key", "-out", "certificate",
+            )  # fmt: skip
+            _keep(work, authority, authority_key)
+        for host in hosts:
+            subject = host if len(host) <= _COMMON_NAME_MAX else "trimq server"
+            (work / "extensions").write_text(
+                f"subjectAltName={'IP' if is_address(host) else 'DNS'}:{host}\n"
+                "extendedKeyUsage=serverAuth,clientAuth\nauthorityKeyIdentifier=keyid\n"
+            )
+            _openssl(work, "req", *_NEW_KEY, "-subj", f"/CN={subject}", "-keyout", "key", "-out", "request")
+            _openssl(
+                work, "x509", "-req", "-in", "request", "-CA", authority, "-CAkey", authority_key, "-CAcreateserial",
+                "-days", str(VALID_DAYS), "-sha256", "-extfile", "extensions", "-out", "certificate",
+            )  # fmt: skip
+            _keep(work, directory / f"{host}.pem", directory / f"{host}.key")
+
+
+def _keep(work: Path, certificate: Path, key: Path) -> None:
+    (work / "key").chmod(0o600)
+    (work / "key").replace(key)
+    (work / "certificate").replace(certificate)
+
+
+def _openssl(work: Path, *arguments: str | Path) -> None:
+    command = ["openssl", *map(str, arguments)]
+    done = subprocess.run(command, cwd=work, capture_output=True, text=True, check=False)  # noqa: S603
+    if done.returncode:
+        raise OSError(f"openssl {arguments[0]} failed: {' '.join(done.stderr.splitlines()[-2:])}")

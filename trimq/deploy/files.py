@@ -1,0 +1,191 @@
+"""Everything that a new, secured cluster needs: a directory for each machine, and settings for clients and Prometheus.
+
+Paths in a machine's files are relative to its directory, so that it works wherever it is copied.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import secrets  # noqa: TID251  (real secrets; never simulated)
+import shlex
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from importlib.resources import files
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from trimq.deploy.certificates import check_host, is_address, issue
+from trimq.errors import BadRequest
+
+__all__ = ["ADMIN", "write_cluster"]
+
+NAMESRV_PORT, BROKER_PORT, METRICS_PORT, PEER_PORT = 9876, 10911, 10919, 40911
+HOSTS_MIN, HOSTS_MAX = 3, 7
+ADMIN, BROKERS, MONITORING = "admin", "brokers", "prometheus"
+"""The names of the accounts."""
+
+
+def _new_secret() -> str:
+    return secrets.token_hex(20)
+
+
+@dataclass(frozen=True, slots=True)
+class _Cluster:
+    hosts: Sequence[str]
+    admin_secret: str = field(default_factory=_new_secret)
+    cluster_key: str = field(default_factory=_new_secret)
+    monitoring_secret: str = field(default_factory=_new_secret)
+
+    def addresses(self, port: int) -> list[str]:
+        return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in self.hosts]
+
+
+def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
+    """Write all files into a new or empty directory, or none. Returns the names of the machines' directories.
+
+    Raises `BadRequest` for invalid hosts, and `OSError`.
+    """
+    cluster = _Cluster(_checked(hosts))
+    if directory.exists() and any(directory.iterdir()):
+        raise FileExistsError(f"{directory} is not empty, and nothing was written: choose another --dir")
+    directory.mkdir(0o700, parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=directory) as temporary:
+        work = Path(temporary)
+        (work / "ca").mkdir(0o700)
+        issue(work / "ca", list(cluster.hosts))
+        authority = (work / "ca" / "ca.pem").read_text()
+        for number, host in enumerate(cluster.hosts):
+            _write(
+                work / host,
+                {
+                    "broker.conf": _broker_conf(cluster, number),
+                    "namesrv.conf": _namesrv_conf(cluster, host),
+                    "trimq.service": _template("trimq.service"),
+                    "ca.pem": authority,
+                },
+            )
+            for name in (f"{host}.pem", f"{host}.key"):
+                (work / "ca" / name).rename(work / host / name)
+        _write(
+            work / "prometheus",
+            {
+                "prometheus.yml": _prometheus_yml(cluster),
+                "alerts.yml": _template("alerts.yml"),
+                "secret": cluster.monitoring_secret,
+                "ca.pem": authority,
+            },
+        )
+        _write(work, {"admin.env": _admin_env(cluster, directory.resolve() / "ca" / "ca.pem")})
+        for entry in list(work.iterdir()):
+            entry.rename(directory / entry.name)
+    return list(cluster.hosts)
+
+
+def _checked(hosts: Sequence[str]) -> list[str]:
+    """The hosts in their canonical spelling."""
+    if not HOSTS_MIN <= len(hosts) <= HOSTS_MAX:
+        raise BadRequest(f"a replicated cluster needs {HOSTS_MIN} to {HOSTS_MAX} hosts, not {len(hosts)}")
+    found: list[str] = []
+    for given in hosts:
+        check_host(given)
+        host = str(ipaddress.ip_address(given)) if is_address(given) else given.lower().removesuffix(".")
+        if "*" in host or host in ("0.0.0.0", "::"):  # noqa: S104
+            raise BadRequest(f"{given!r} is a wildcard: give each machine's own address")
+        if host in ("ca", "prometheus", "admin.env"):
+            raise BadRequest(f"the name {host!r} is needed for other files: use the machine's full name or its address")
+        if host in found:
+            raise BadRequest(f"{given} is given twice: each node needs its own machine")
+        found.append(host)
+    return found
+
+
+def _write(directory: Path, contents: dict[str, str]) -> None:
+    directory.mkdir(0o700, exist_ok=True)
+    for name, text in contents.items():
+        (directory / name).touch(0o600, exist_ok=False)
+        (directory / name).write_text(text, encoding="utf-8")
+
+
+def _template(name: str) -> str:
+    return files("trimq.deploy").joinpath(name).read_text(encoding="utf-8")
+
+
+def _server_conf(cluster: _Cluster, host: str) -> str:
+    """The settings that a machine's broker and name server share."""
+    # On its own machine a name often resolves to loopback, so only an address is used for listening.
+    bind = host if is_address(host) else "0.0.0.0"  # noqa: S104
+    return f"""\
+# Use 0.0.0.0 if the machine is behind NAT.
+bindAddress={bind}
+
+# The cluster key, with which servers authenticate each other.
+innerClientAuthenticationCredentials={json.dumps({"accessKey": BROKERS, "secretKey": cluster.cluster_key})}
+
+tls.server.mode=enforcing
+tls.server.certPath={host}.pem
+tls.server.keyPath={host}.key
+"""
+
+
+def _namesrv_conf(cluster: _Cluster, host: str) -> str:
+    return f"""\
+# The name server on {host}. Paths are relative to this directory.
+listenPort={NAMESRV_PORT}
+kvConfigPath=data/kvConfig.json
+{_server_conf(cluster, host)}"""
+
+
+def _broker_conf(cluster: _Cluster, number: int) -> str:
+    host = cluster.hosts[number]
+    peers = ";".join(f"n{each}-{address}" for each, address in enumerate(cluster.addresses(PEER_PORT)))
+    return f"""\
+# The broker on {host}. Paths are relative to this directory.
+brokerName=broker-a
+namesrvAddr={";".join(cluster.addresses(NAMESRV_PORT))}
+storePathRootDir=data/broker-a
+fileReservedTime=72h
+
+enableDLegerCommitLog=true
+dLegerPeers={peers}
+dLegerSelfId=n{number}
+
+brokerIP1={host}
+listenPort={BROKER_PORT}
+{_server_conf(cluster, host)}\
+tls.client.trustCertPath=ca.pem
+
+authenticationEnabled=true
+peerAuthenticationRequired=true
+# These accounts are created if they do not exist.
+initAuthenticationUser={json.dumps({"username": ADMIN, "password": cluster.admin_secret})}
+initMonitoringUser={json.dumps({"username": MONITORING, "password": cluster.monitoring_secret})}
+"""
+
+
+def _prometheus_yml(cluster: _Cluster) -> str:
+    return f"""\
+# Paths are relative to this file.
+scrape_configs:
+  - job_name: trimq  # alerts.yml refers to this name
+    scrape_interval: 15s
+    scheme: https
+    tls_config:
+      ca_file: ca.pem
+    basic_auth:
+      username: {MONITORING}
+      password_file: secret
+    static_configs:
+      - targets: {json.dumps(cluster.addresses(METRICS_PORT))}
+rule_files: [alerts.yml]
+"""
+
+
+def _admin_env(cluster: _Cluster, authority: Path) -> str:
+    variables = {
+        "NAMESRV_ADDR": ";".join(cluster.addresses(NAMESRV_PORT)),
+        "TRIMQ_CA": str(authority),
+        "TRIMQ_USER": ADMIN,
+        "TRIMQ_SECRET": cluster.admin_secret,
+    }
+    return "".join(f"export {name}={shlex.quote(value)}\n" for name, value in variables.items())
