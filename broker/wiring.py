@@ -193,7 +193,7 @@ class Wiring:
             producing.pipeline.defer_all,
             replica.counters.took,
         )
-        routes = accounts.audited(self._routes(replica, producing, plain))
+        routes = accounts.audited(self._routes(replica, producing, consuming, plain))
         dispatcher = add(
             Dispatcher(
                 replicator,
@@ -308,7 +308,7 @@ class Wiring:
 
         revive = add(PopRevive(replica))
         pops = add(PopProcessor(replica, revive, pools.disk, pools.remote))
-        add(AckProcessor(replica, revive, add(pops.waking)))
+        acks = add(AckProcessor(replica, revive, add(pops.waking)))
         add(PopQuestions(replica, pops.choosing, add(pops.waits)))
         add(StrandedRetries(replica, revive))
         add(RedriveMarks(replica))
@@ -323,6 +323,7 @@ class Wiring:
             holds=holds,
             pulls=pulls,
             pop_waits=pops.waits,
+            acks=acks,
             send_back=add(SendBackProcessor(replica, statistics, rng)),
         )
 
@@ -386,10 +387,13 @@ class Wiring:
         add(MasterSlaveAdmin(replica))
         add(InSyncRecorder(replica))
 
-    def _routes(self, replica: ReplicaContext, producing: _Producing, plain: PlainSends) -> dict[int, RequestRoute]:
-        """The declared routes, with the compiled path in front of ordinary sends."""
+    def _routes(
+        self, replica: ReplicaContext, producing: _Producing, consuming: _Consuming, plain: PlainSends
+    ) -> dict[int, RequestRoute]:
+        """The declared routes, with the batch paths for sends, acknowledgements and the ends of transactions."""
         routes = make_routes(self._components, replica.pools, replica.access, self.config.admin_allow)
         routes[RequestCode.SEND_MESSAGE_V2] = replace(routes[RequestCode.SEND_MESSAGE_V2], take=plain.take)
+        routes[RequestCode.ACK_MESSAGE] = replace(routes[RequestCode.ACK_MESSAGE], take=consuming.acks.take)
         ends = routes[RequestCode.END_TRANSACTION]
         routes[RequestCode.END_TRANSACTION] = replace(ends, at_once=producing.transactions.end_at_once)
         return routes
@@ -440,4 +444,5 @@ class _Consuming:
     holds: HoldTable
     pulls: PullProcessor
     pop_waits: PopWaits
+    acks: AckProcessor
     send_back: SendBackProcessor

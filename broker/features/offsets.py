@@ -137,7 +137,7 @@ class OffsetCommits(Feature):
         if header.commit_offset >= known and self._admission.moved_to(group.name, key) is None:
             return False
         reset = Reset(group.gid, [(queue.topic.tid, header.queue_id, header.commit_offset)], reply.peer)
-        self._admission.put_ops([reset], response=later(request, reply, success(request)))
+        self._admission.put_ops([reset], responses=[later(request, reply, success(request))])
         return True
 
     def pulled(self, header: PullHeader, reply: ReplyTo) -> None:

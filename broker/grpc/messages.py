@@ -48,10 +48,10 @@ __all__ = [
     "ACCEPTED",
     "Sending",
     "body_of",
-    "duration",
     "milliseconds",
     "properties_of",
     "received",
+    "set_time",
     "timestamp",
     "type_of",
 ]
@@ -82,8 +82,8 @@ def timestamp(ms: int) -> Timestamp:
     return Timestamp(seconds=ms // 1000, nanos=ms % 1000 * 1_000_000)
 
 
-def duration(ms: int) -> Duration:
-    return Duration(seconds=ms // 1000, nanos=ms % 1000 * 1_000_000)
+def set_time(time: Duration | Timestamp, ms: int) -> None:
+    time.seconds, time.nanos = ms // 1000, ms % 1000 * 1_000_000
 
 
 def milliseconds(time: Duration | Timestamp) -> int:
@@ -194,33 +194,37 @@ def _checksum(body: bytes, kind: int) -> str:
 # --- receiving
 
 
-def received(record: Record, topic: str) -> pb.Message:
-    """A stored message as a gRPC client sees it, under the name of its own topic."""
+def received(record: Record, topic: str, into: pb.Message | None = None) -> pb.Message:
+    """A stored message as a gRPC client sees it, under the name of its own topic.
+
+    Fields are set in place: a constructor would copy every nested message, and with `into` the body too.
+    """
     found = properties.parse(record.properties)
     try:
         body, encoding = decompress(record.body, record.sys_flag, DELIVERED_MAX_BYTES), pb.IDENTITY
     except (RecordError, BadRequest):  # as it came: one such message must not keep the others from their consumers
         body, encoding = bytes(record.body), pb.GZIP
-    system = pb.SystemProperties(
-        message_id=found.get(properties.UNIQ_KEY) or offset_message_id(record.store_host, record.position),
-        body_digest=pb.Digest(type=pb.MD5, checksum=_checksum(body, pb.MD5)),
-        body_encoding=encoding,
-        message_type=_type_of_record(found),
-        keys=found.get(properties.KEYS, "").split(),
-        born_timestamp=timestamp(min(max(record.born_ms, 0), _LAST_MS)),
-        born_host=found.get(BORN_HOST) or host_text(record.born_host),
-        store_timestamp=timestamp(record.store_ms),
-        store_host=host_text(record.store_host),
-        queue_id=record.queue_id,
-        queue_offset=record.queue_offset,
-        delivery_attempt=min(max(record.reconsume_times, 0), 1 << 30) + 1,
-    )
+    message = pb.Message() if into is None else into
+    message.topic.name, message.body = topic, body
+    system = message.system_properties
+    system.message_id = found.get(properties.UNIQ_KEY) or offset_message_id(record.store_host, record.position)
+    digest = system.body_digest
+    digest.type, digest.checksum = pb.MD5, _checksum(body, pb.MD5)
+    system.body_encoding, system.message_type = encoding, _type_of_record(found)
+    set_time(system.born_timestamp, min(max(record.born_ms, 0), _LAST_MS))
+    set_time(system.store_timestamp, record.store_ms)
+    system.born_host = found.get(BORN_HOST) or host_text(record.born_host)
+    system.store_host = host_text(record.store_host)
+    system.queue_id, system.queue_offset = record.queue_id, record.queue_offset
+    system.delivery_attempt = min(max(record.reconsume_times, 0), 1 << 30) + 1
+    if keys := found.get(properties.KEYS):
+        system.keys.extend(keys.split())
     if tag := found.get(properties.TAGS):
         system.tag = tag
     if group := found.get(GROUP):
         system.message_group = group
     if due := found.get(TIME) or found.get("TIMER_OUT_MS", ""):  # the second one says when it was due
-        system.delivery_timestamp.CopyFrom(timestamp(_number(due, 14)))
+        set_time(system.delivery_timestamp, _number(due, 14))
     if trace := found.get(TRACE):
         system.trace_context = trace
     if priority := found.get(PRIORITY):
@@ -228,8 +232,10 @@ def received(record: Record, topic: str) -> pb.Message:
     if origin := found.get("DLQ_ORIGIN_TOPIC"):
         system.dead_letter_queue.topic = origin
         system.dead_letter_queue.message_id = found.get("DLQ_ORIGIN_MESSAGE_ID", "")
-    users = {name: value for name, value in found.items() if name not in _HIDDEN}
-    return pb.Message(topic=pb.Resource(name=topic), user_properties=users, system_properties=system, body=body)
+    for name, value in found.items():
+        if name not in _HIDDEN:
+            message.user_properties[name] = value
+    return message
 
 
 def _number(text: str, digits: int) -> int:

@@ -30,7 +30,7 @@ from msgspec import structs
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.pop.checks import INVISIBLE_MAX_MS
-from broker.grpc.messages import duration, milliseconds, received, timestamp
+from broker.grpc.messages import milliseconds, received, set_time, timestamp
 from broker.grpc.renewal import KEPT_MS, Renewal, receipt_of
 from broker.metadata.groups import retry_policy, settings_of
 from broker.metadata.ops import key_of
@@ -165,8 +165,7 @@ class Receiving(Feature):
         exchange.undelivered = [hide_request(group, each.topic, each.handle, 0, release=True) for each in found]
         if not requested:
             self._renewal.took(exchange.client, group, found)
-        messages = [pb.ReceiveMessageResponse(message=self._message(each, topic)) for each in found]
-        return self._describe(OK, messages)
+        return self._describe(OK, [self._message(each, topic) for each in found])
 
     def _queue_elsewhere(self, named: pb.MessageQueue) -> int | None:
         """A queue of another replica group to poll, if the one that a simple consumer names is not served here.
@@ -199,13 +198,13 @@ class Receiving(Feature):
         return known is not None and settings_of(known.settings).consume_message_orderly
 
     @staticmethod
-    def _message(popped: Popped, topic: str) -> pb.Message:
-        message = received(popped.record, topic)
-        system = message.system_properties
+    def _message(popped: Popped, topic: str) -> pb.ReceiveMessageResponse:
+        response = pb.ReceiveMessageResponse()
+        system = received(popped.record, topic, response.message).system_properties
         system.receipt_handle = receipt_of(popped)
-        system.invisible_duration.CopyFrom(duration(popped.handle.invisible_ms))
+        set_time(system.invisible_duration, popped.handle.invisible_ms)
         system.delivery_attempt += popped.count
-        return message
+        return response
 
     def ack(self, exchange: Exchange, request: pb.AckMessageRequest) -> Steps:
         group, topic = request.group.name, request.topic.name
@@ -213,16 +212,14 @@ class Receiving(Feature):
             raise Refusal(Code.BAD_REQUEST, f"{len(request.entries)} entries are over the limit of {ENTRIES_MAX}")
         handles = [self._renewal.current(entry.receipt_handle) for entry in request.entries]
         responses = yield [ack_request(group, real_topic(topic, group, each.retry), each) for each in handles]
-        for entry, response in zip(request.entries, responses, strict=True):
-            if response.code == ResponseCode.SUCCESS:
-                self._renewal.settled(entry.receipt_handle)
-        entries = [
-            pb.AckMessageResultEntry(
-                message_id=entry.message_id, receipt_handle=entry.receipt_handle, status=status_of(response)
-            )
-            for entry, response in zip(request.entries, responses, strict=True)
-        ]
-        return pb.AckMessageResponse(status=common([entry.status for entry in entries]), entries=entries)
+        result, statuses = pb.AckMessageResponse(), list(map(status_of, responses))
+        for entry, status in zip(request.entries, statuses, strict=True):
+            receipt = entry.receipt_handle
+            if status is OK:
+                self._renewal.settled(receipt)
+            result.entries.add(message_id=entry.message_id, receipt_handle=receipt, status=status)
+        result.status.CopyFrom(common(statuses))
+        return result
 
     def change_invisible(self, exchange: Exchange, request: pb.ChangeInvisibleDurationRequest) -> Steps:
         group, topic = request.group.name, request.topic.name

@@ -95,20 +95,20 @@ class Admission:
         if reqs:
             self.sends.put_own(reqs, response, ops=ops, mark=mark, settled=settled)
         else:
-            self.put_ops(ops, settled, response=response)
+            self.put_ops(ops, settled, responses=() if response is None else [response])
 
     def put_ops(
         self,
         ops: Sequence[Op],
         settled: Callable[[WriteOutcome], None] | None = None,
         *,
-        response: Response | None = None,
+        responses: Sequence[Response] = (),
     ) -> None:
         """Ops in one entry, in their order. Raises as `put` does.
 
-        `settled` is told the outcome of the entry; `response` is answered (its `ok_frame` when that is OK).
+        `settled` is told the outcome of the entry; each of `responses` is sent (its `ok_frame` when that is OK).
         """
-        self._put_ops(ops, settled=settled, response=response)
+        self._put_ops(ops, settled=settled, responses=responses)
 
     async def apply(self, ops: Sequence[Op]) -> None:
         """Write ops and return when they are applied on this replica.
@@ -137,7 +137,7 @@ class Admission:
         *,
         settled: Callable[[WriteOutcome], None] | None = None,
         applied: Settled | None = None,
-        response: Response | None = None,
+        responses: Sequence[Response] = (),
     ) -> None:
         term = self.leader_term.leading
         if not ops:
@@ -154,8 +154,7 @@ class Admission:
             batch.callbacks.append(as_callback(settled))
         if applied is not None:
             batch.when_applied.append(applied)
-        if response is not None and not response.oneway:
-            batch.responses.append((response, plain_ok(response)))
+        batch.responses += [(response, plain_ok(response)) for response in responses if not response.oneway]
 
     # --- topics and consumer groups
 

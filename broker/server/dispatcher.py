@@ -233,7 +233,7 @@ class Dispatcher(Component):
 
     def _route(self, reply: ReplyTo, frames: Sequence[bytes], *, forwarded: bool = False) -> None:
         routes = self._routes
-        served = 0
+        served, batching = 0, True
         for number, frame in enumerate(frames):
             if number < served:
                 continue
@@ -245,8 +245,13 @@ class Dispatcher(Component):
                 return
             elif route.needs is not Needs.NOTHING and not self._may_serve(route):
                 self._elsewhere(frame, reply, forwarded=forwarded)
-            elif route.take is not None and (taken := route.take(reply, frames, number)):
-                served = number + taken
+            elif route.take is not None and batching:
+                try:
+                    served = number + route.take(reply, frames, number)
+                except (Refused, NotLeading, Overloaded):
+                    batching = False
+                if served <= number:
+                    self._serve_hot(route, frame, reply)
             elif route.hot is not None:
                 self._serve_hot(route, frame, reply)
             else:

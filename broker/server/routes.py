@@ -57,7 +57,8 @@ class RequestRoute:
     decode: Callable[[bytes], Any] | None = None  # Any: each decoder has a header type of its own
     hot: Callable[[Any, ReplyTo], bytes | None] | None = None
     take: Callable[[ReplyTo, Sequence[bytes], int], int] | None = None
-    """Serves as many of the frames from a number on as it can at once, and returns how many."""
+    """Serves as many of the frames from a number on as it can at once, and returns how many. If it raises,
+    it has served none, and the rest of the read is served one by one."""
     slow: Slow | None = None
     pool: WorkerPool | None = None
     detach: Callable[[Any], Slow | None] | None = None  # Any: the request that the handler would get

@@ -10,6 +10,7 @@ message was popped under an earlier leader) says NO_MESSAGE too.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from broker.auth.rights import ACK, CONSUME_ALL
@@ -41,6 +42,8 @@ ACKS_MAX = 4_096
 """Queues in one batch acknowledgement."""
 SPAN_MAX = 1 << 20
 """Offsets that it may span, in all of them together."""
+RUN_MAX = 1_024
+"""Single acknowledgements in one op."""
 
 
 class AckProcessor(Feature):
@@ -54,14 +57,36 @@ class AckProcessor(Feature):
     @hot_route(RequestCode.ACK_MESSAGE, decoder=decode_ack, needs=Needs.ADMITTING, right=ACK)
     def ack(self, request: TypedRequest[AckHeader], reply: ReplyTo) -> bytes | None:
         """Code 200051. Raises `Refused`."""
-        header = request.header
+        place, done = self._check(request.header)
+        self._finish({place: done}, [later(request, reply, success(request))])
+        return None
+
+    def take(self, reply: ReplyTo, frames: Sequence[bytes], first: int) -> int:
+        """Log the valid acknowledgements from `frames[first]` on as one op, and return their number.
+
+        RocketMQ's clients and gRPC send one request per message. The run ends before any frame that `ack` would not
+        simply accept. Raises as `Admission.put_ops` does.
+        """
+        finished: dict[tuple[int, int], list[int]] = {}
+        responses: list[Response] = []
+        with suppress(Exception):  # `ack` meets the same error, and responds to it
+            for frame in frames[first : first + RUN_MAX]:
+                request = decode_ack(frame)
+                place, done = self._check(request.header)
+                finished.setdefault(place, []).extend(done)
+                responses.append(later(request, reply, success(request)))
+        if responses:
+            self._finish(finished, responses)
+        return len(responses)
+
+    def _check(self, header: AckHeader) -> tuple[tuple[int, int], list[int]]:
+        """The consumer group id and queue key, and the offset unless it is done already. Raises `Refused`."""
         handle = Handle.parse(header.extra_info)
         gid, key = self._locate(header, handle)
         done, rejected = self._validate(gid, key, handle.pop_ms, handle.ordered, (header.offset,))
         if rejected:
             raise self._refusal(gid, key, handle)
-        self._finish({(gid, key): done}, later(request, reply, success(request)))
-        return None
+        return (gid, key), done
 
     @route(RequestCode.BATCH_ACK_MESSAGE, pool="client", needs=Needs.ADMITTING, right=CONSUME_ALL)
     async def batch_ack(self, request: Request) -> bytes | None:
@@ -87,7 +112,7 @@ class AckProcessor(Feature):
             done, rejected = self._validate(gid, key, ack.pop_ms, ack.revive_queue == ORDER_REVIVE_QUEUE, offsets)
             finished.setdefault((gid, key), []).extend(done)
             skipped.append(rejected)
-        self._finish(finished, request.later(request.success(BatchAckResponse.of(skipped).to_ext())))
+        self._finish(finished, [request.later(request.success(BatchAckResponse.of(skipped).to_ext()))])
         return None
 
     @hot_route(
@@ -115,7 +140,7 @@ class AckProcessor(Feature):
         ).to_ext()
         frame = encode_response(request.opaque, later(request, reply).serialize, ResponseCode.SUCCESS, ext)
         op = PopHide(gid, tid_of(key), queue_of(key), header.offset, pop_ms, until)
-        self._admission.put_ops([op], response=later(request, reply, frame))
+        self._admission.put_ops([op], responses=[later(request, reply, frame)])
         if handle.ordered:
             self._revive.batch_changed(gid, key)
         else:
@@ -184,12 +209,12 @@ class AckProcessor(Feature):
             " over, or it was replaced; an unacknowledged message comes again",
         )
 
-    def _finish(self, finished: dict[tuple[int, int], list[int]], response: Response) -> None:
+    def _finish(self, finished: dict[tuple[int, int], list[int]], responses: Sequence[Response]) -> None:
         """Log the acknowledgements. An empty op still makes a repeated one wait until the first is committed."""
         rows = [(gid, tid_of(key), queue_of(key), offsets) for (gid, key), offsets in finished.items() if offsets]
         pop = self._admission.view.tables.pop
         ordered = [place for place, offsets in finished.items() if offsets and pop.batch(*place) is not None]
-        self._admission.put_ops([PopDone(rows)], response=response)
+        self._admission.put_ops([PopDone(rows)], responses=responses)
         for (gid, key), offsets in finished.items():
             self._counters.pop_acks += len(offsets)
             self._waking.acknowledged(gid, key)

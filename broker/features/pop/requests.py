@@ -269,11 +269,11 @@ class PopProcessor(Feature):
         now = self._admission.log_time()
         until = now + wait.invisible_ms
         ops: list[Op] = [self._op(wait, part, now, until) for part in got.parts]
-        response = None
+        responses = []
         if got.count:
             frame = self._responses.found(wait, [part for part in got.parts if part.offsets], got.rest, now)
-            response = Response(wait.reply, wait.opaque, TYPES[wait.serialize], ok_frame=frame)
-        self._admission.put_ops(ops, response=response)
+            responses.append(Response(wait.reply, wait.opaque, TYPES[wait.serialize], ok_frame=frame))
+        self._admission.put_ops(ops, responses=responses)
         for part in got.parts:
             self.choosing.taken(wait, part)
             if self._admission.fenced:
