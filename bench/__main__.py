@@ -13,6 +13,7 @@ from pathlib import Path
 import click
 
 from bench import compare as comparing
+from bench import scale
 from bench.goals import BROKERS, GOALS, Goal, publish, table
 from bench.loads import LOADS, ROOT, SideBySide, side_by_side
 
@@ -24,6 +25,7 @@ _COMPARED = ("1 KiB, 256 in flight", "1 KiB, one by one")
 @click.option("--all", "everything", is_flag=True, help="Every row, written to docs/performance.md.")
 @click.option("--row", multiple=True, metavar="WORDS", help="Only rows whose load has these words.")
 @click.option("--peer", multiple=True, metavar="WORDS", help="Only rows beside a broker whose name has these words.")
+@click.option("--scale", "at_scale", is_flag=True, help="Memory and latency with a large backlog; part of --all.")
 @click.option("--compare", nargs=2, metavar="A B", help="Two commits (`.`: the working tree), or settings key=value.")
 @click.option("--rounds", type=click.IntRange(1), default=7, show_default=True)
 @click.option("--seconds", type=click.FloatRange(0.2), default=2.5, show_default=True, help="Of each load.")
@@ -31,6 +33,7 @@ def main(
     everything: bool,
     row: tuple[str, ...],
     peer: tuple[str, ...],
+    at_scale: bool,
     compare: tuple[str, str] | None,
     rounds: int,
     seconds: float,
@@ -42,8 +45,11 @@ def main(
         loads = [load for load in LOADS if _has(load, row)] if row else _COMPARED
         click.echo(comparing.table(list(brokers), side_by_side(brokers, loads, rounds=rounds, seconds=seconds)))
         return
+    if at_scale:
+        click.echo(_measure_scale())
+        return
     if not (everything or row or peer):
-        raise click.UsageError("say --all, --row, --peer or --compare")
+        raise click.UsageError("give --all, --row, --peer, --scale or --compare")
     goals = [goal for goal in GOALS if _has(goal.load, row) and _has(goal.peer, peer)]
     if not goals:
         raise click.UsageError(f"no such row; loads: {'; '.join(LOADS)}; brokers: {'; '.join(BROKERS)}")
@@ -56,6 +62,16 @@ def main(
     click.echo(method + table(goals, results))
     if everything and len(goals) == len(GOALS):
         publish(_PAGE, method + table(goals, results, verdicts=False))
+        click.echo(text := _measure_scale())
+        publish(_PAGE, text, "scale")
+
+
+def _measure_scale() -> str:
+    facts, rows = _facts(), []
+    for name, result in scale.measure():
+        print(f"  {name}: {result}", file=sys.stderr)
+        rows.append((name, result))
+    return f"{facts}\n\n{scale.table(rows)}"
 
 
 def _has(name: str, words: tuple[str, ...]) -> bool:

@@ -59,7 +59,7 @@ async def fill_trimq(args: argparse.Namespace) -> None:
     async with trimq.connect(args.address) as client:
         await client.admin.create_topic(TOPIC, queues=QUEUES)
         async with client.producer(TOPIC) as producer, producer.stream() as stream:
-            for number in range(BACKLOG):
+            for number in range(args.messages):
                 await stream.send(trimq.Message(topic=TOPIC, body=job(number)))
 
 
@@ -90,8 +90,8 @@ async def fill_nats(args: argparse.Namespace) -> None:
 
     link = await nats.connect(args.address)
     stream = link.jetstream(timeout=15)
-    for start in range(0, BACKLOG, 1000):
-        await asyncio.gather(*(stream.publish(TOPIC, job(n)) for n in range(start, min(start + 1000, BACKLOG))))
+    for start in range(0, args.messages, 1000):
+        await asyncio.gather(*(stream.publish(TOPIC, job(n)) for n in range(start, min(start + 1000, args.messages))))
     await link.close()
 
 
@@ -118,6 +118,7 @@ def main() -> None:
     parser.add_argument("address")
     parser.add_argument("group", nargs="?")
     parser.add_argument("--seconds", type=float, default=2.5)
+    parser.add_argument("--messages", type=int, default=BACKLOG, help="for `fill`")
     args = parser.parse_args()
     fill, consume = (fill_trimq, consume_trimq) if args.client == "trimq" else (fill_nats, consume_nats)
     asyncio.run(fill(args) if args.kind == "fill" else consume(args))

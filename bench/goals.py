@@ -33,7 +33,6 @@ BROKERS: Mapping[str, Open] = {
     "RocketMQ, gRPC": grpc.rocketmq_proxy,
     "Kafka, synced": kafka.kafka_flush,
 }
-_MARKS = ("<!-- figures begin -->", "<!-- figures end -->")
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +66,7 @@ _W256, _SMALL, _ONE, _PULL = "1 KiB, 256 in flight", "100 B, 256 in flight", "1 
 _LIBRARY = "library, 1 KiB, 256 in flight"
 _POP, _SUBSCRIBE = "mq.pop, 64 handlers", "mq.subscribe, 64 handlers"
 _SEND, _CONNECTIONS = "mq.send, 64 asyncio tasks", "1 KiB, 200 connections, one in flight each"
+_RECEIVE = "Java gRPC, receive and acknowledge"
 _JAVA = {
     "Java, 64 threads": 1.6,
     "Java, 64 threads and a push consumer": 1.6,
@@ -89,6 +89,8 @@ GOALS: Sequence[Goal] = (
         for load, bound in _JAVA.items()
         for goal in (Goal(load, "RocketMQ, synced", bound, 2), Goal(load, "RocketMQ, synced", figure="nodes_cpu_ms"))
     ),
+    Goal(_RECEIVE, "RocketMQ, gRPC", 2, 3, ours="trimq, gRPC"),
+    Goal(_RECEIVE, "RocketMQ, gRPC", figure="nodes_cpu_ms", ours="trimq, gRPC"),
     Goal(_CONNECTIONS, "NATS, synced", 1.5, 2),
     Goal(_CONNECTIONS, "NATS, synced", figure="nodes_cpu_ms"),
     Goal(_W256, "NATS, synced", 3, 5),
@@ -163,9 +165,9 @@ def table(goals: Sequence[Goal], results: Results, *, verdicts: bool = True) -> 
     return "\n".join(f"| {' | '.join(line if verdicts else line[:-2])} |" for line in lines)
 
 
-def publish(path: Path, text: str) -> None:
-    """Put the text between the page's marks, whatever stands around them."""
-    begin, end = _MARKS
+def publish(path: Path, text: str, section: str = "figures") -> None:
+    """Replace what stands between the marks of a section."""
+    begin, end = f"<!-- {section} begin -->", f"<!-- {section} end -->"
     before, _, rest = path.read_text().partition(begin)
     _, found, after = rest.partition(end)
     if not found:

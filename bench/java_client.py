@@ -1,4 +1,4 @@
-"""Apache's Java client (`Sends.java`): one JVM per broker, kept between runs so that it stays warm."""
+"""Apache's Java clients (`Sends.java`, `Receives.java`): one JVM per broker, kept between runs to stay warm."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import json
 import select
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -16,25 +16,26 @@ from bench.thin import Refused
 __all__ = ["WARM_UP_S", "JavaRun", "open_java_client"]
 
 WARM_UP_S = 15.0
-_SOURCE = Path(__file__).with_name("Sends.java")
+_LIBRARIES = {"Sends.java": "rocketmq-client", "Receives.java": "rocketmq-client-java"}
 _ENDS_S = 90.0
 
-JavaRun = Callable[[str, str, int, int, float], dict[str, float]]
-"""From variant, topic, threads, body bytes and seconds to the figures of a run. Raises Refused."""
+JavaRun = Callable[[Sequence[object], float], dict[str, float]]
+"""From the program's parameters and the seconds to the figures of a run. Raises Refused."""
 
 
 @contextmanager
-def open_java_client(namesrv: str) -> Iterator[JavaRun]:
+def open_java_client(program: str, *arguments: str) -> Iterator[JavaRun]:
     """Raises NotToBeHad."""
     with tempfile.TemporaryDirectory(prefix="trimq-bench-java-") as home, open(f"{home}/errors", "w+") as errors:
-        command = java("rocketmq-client", ["-Xms512m", "-Xmx512m", f"-Duser.home={home}"], _SOURCE, namesrv)
+        options = ["-Xms512m", "-Xmx512m", f"-Duser.home={home}"]
+        command = java(_LIBRARIES[program], options, Path(__file__).with_name(program), *arguments)
         pipe = subprocess.PIPE
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=errors, bufsize=0) as process:
 
-            def run(variant: str, topic: str, threads: int, body_bytes: int, seconds: float) -> dict[str, float]:
+            def run(parameters: Sequence[object], seconds: float) -> dict[str, float]:
                 assert process.stdin is not None
                 assert process.stdout is not None
-                process.stdin.write(f"{variant} {topic} {threads} {body_bytes} {seconds}\n".encode())
+                process.stdin.write(f"{' '.join(map(str, parameters))} {seconds}\n".encode())
                 if not select.select([process.stdout], [], [], seconds + _ENDS_S)[0]:
                     process.kill()
                     raise Refused(f"the Java client did not end within {_ENDS_S:g} s of its time")

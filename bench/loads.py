@@ -14,8 +14,8 @@ from pathlib import Path
 
 import psutil
 
-from bench import java_client
-from bench.peers.base import NotToBeHad, Open, Peer
+from bench import consume, java_client
+from bench.peers.base import NotToBeHad, Open, Peer, fill_backlog
 from bench.thin import Refused, drive, drive_connections
 from trimq.errors import TrimqError
 from trimq.testing.local_cluster import ClusterError
@@ -24,13 +24,18 @@ __all__ = ["LOADS", "ROOT", "Figure", "Load", "SideBySide", "side_by_side", "tak
 
 ROOT = Path(__file__).resolve().parents[1]
 _PULLED = 50_000
+_RECEIVED = 60_000
+"""The backlog at the start of each `receive` run."""
 _CLIENT_ENDS_S = 40.0
 _TRIES = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Load:
-    """`library`, `pop` and `subscribe` use a broker's own Python client, `java` Apache's, the others the thin one."""
+    """`library`, `pop` and `subscribe` use a broker's own Python client, `java` and `receive` Apache's clients.
+
+    The other kinds use the thin client.
+    """
 
     kind: str = "send"
     body_bytes: int = 1024
@@ -55,6 +60,7 @@ LOADS: Mapping[str, Load] = {
     "Java, 64 threads, Chinese tag": Load(kind="java", window=64, variant="chinese"),
     "Java, 64 threads, timer messages": Load(kind="java", window=64, variant="timer"),
     "Java, 64 threads, transactions": Load(kind="java", window=64, variant="transaction"),
+    "Java gRPC, receive and acknowledge": Load(kind="receive", window=8),
     "1 KiB, 200 connections, one in flight each": Load(kind="connections", window=200),
     "1 KiB, 256 in flight": Load(),
     "100 B, 256 in flight": Load(body_bytes=100),
@@ -98,10 +104,21 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
     elif load.kind == "java":
         namesrv = peer.namesrv(load.topic)
         if peer.java is None:
-            peer.java = peer.clients.enter_context(java_client.open_java_client(namesrv))
+            peer.java = peer.clients.enter_context(java_client.open_java_client("Sends.java", namesrv))
         before = _cpu_s(peer)
-        found = peer.java(load.variant, load.topic, load.window, load.body_bytes, seconds)
+        found = peer.java((load.variant, load.topic, load.window, load.body_bytes), seconds)
         spent = _cpu_s(peer)
+    elif load.kind == "receive":
+        fill_backlog("trimq", peer.namesrv(consume.TOPIC), _RECEIVED - peer.unconsumed)
+        if peer.java is None:
+            endpoint = "{}:{}".format(*peer.sends(1)[0])
+            peer.java = peer.clients.enter_context(
+                java_client.open_java_client("Receives.java", endpoint, consume.TOPIC)
+            )
+        before = _cpu_s(peer)
+        found = {"p50_ms": 0.0, "p99_ms": 0.0} | peer.java((load.window, _RECEIVED), seconds)
+        spent = _cpu_s(peer)
+        peer.unconsumed = _RECEIVED - int(found["messages"])
     elif load.kind in ("pop", "subscribe"):
         words = ["bench.consume", load.kind, *peer.backlog(), "--seconds", seconds]
         before = _cpu_s(peer)
@@ -215,7 +232,8 @@ def _round(peers: Mapping[str, Peer], load: str, at: int, seconds: float, found:
     """Round 0 is the warm-up."""
     figures = {}
     for name in list(peers)[:: 1 if at % 2 else -1]:
-        warm_up_s = max(peers[name].warm_up_s, java_client.WARM_UP_S if LOADS[load].kind == "java" else 0)
+        jit_s = java_client.WARM_UP_S if LOADS[load].kind in ("java", "receive") else 0
+        warm_up_s = max(peers[name].warm_up_s, jit_s)
         warm = time.monotonic() + (0 if at else warm_up_s)
         failures = 0
         while name not in figures or time.monotonic() < warm:

@@ -15,6 +15,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from bench.consume import BACKLOG
 from bench.thin import Dialect
 
 if TYPE_CHECKING:
@@ -42,6 +43,8 @@ class Peer(ABC):
     """How a thin client speaks to it; None: in plain text."""
     java: JavaRun | None = None
     """Its Java client, from the first load that needs one."""
+    unconsumed = 0
+    """Messages that the last `receive` run left in the backlog."""
 
     @cached_property
     def clients(self) -> ExitStack:
@@ -116,9 +119,9 @@ class Processes:
         self._running.clear()
 
 
-def fill_backlog(client: str, address: str) -> None:
-    """Write the backlog that `bench.consume` reads."""
-    line = [sys.executable, "-m", "bench.consume", "fill", client, address]
+def fill_backlog(client: str, address: str, messages: int = BACKLOG) -> None:
+    """Add messages to the backlog that consumers read."""
+    line = [sys.executable, "-m", "bench.consume", "fill", client, address, "--messages", str(messages)]
     subprocess.run(line, cwd=Path(__file__).parents[2], check=True, capture_output=True, timeout=180)
 
 

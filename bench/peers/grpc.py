@@ -11,13 +11,12 @@ import socket
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from types import MappingProxyType
 
 import ngh2
 
 from bench.peers.base import Address, free_ports, until
 from bench.peers.java import java
-from bench.peers.rocketmq import RocketMQ, check_alone
+from bench.peers.rocketmq import RocketMQ, SyncedRocketMQ, check_alone
 from bench.thin import Dialect, Refused
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
@@ -95,11 +94,10 @@ class GrpcSends:
         return done, done
 
 
-class _Proxied(RocketMQ):
-    """Apache's proxy before its own brokers, which put each message on two disks before they say so, as trimq does."""
+class _Proxied(SyncedRocketMQ):
+    """Apache's proxy in front of its own brokers."""
 
-    about = f"{RocketMQ.about}, behind its gRPC proxy"
-    settings = MappingProxyType({"brokerRole": "SYNC_MASTER", "flushDiskType": "SYNC_FLUSH"})
+    about = f"{SyncedRocketMQ.about}, behind its gRPC proxy"
 
     def start_proxy(self) -> None:
         """Once its brokers are there: it makes a topic with them, or ends."""

@@ -15,12 +15,19 @@ from bench.peers.base import NotToBeHad
 
 __all__ = ["VERSIONS", "java"]
 
-VERSIONS = {"kafka": "4.4.0", "rocketmq": "5.5.0", "rocketmq-proxy": "5.5.0", "rocketmq-client": "5.5.0"}
+VERSIONS = {
+    "kafka": "4.4.0",
+    "rocketmq": "5.5.0",
+    "rocketmq-proxy": "5.5.0",
+    "rocketmq-client": "5.5.0",
+    "rocketmq-client-java": "5.2.2",
+}
 _ARTIFACTS: Mapping[str, Sequence[str]] = {
     "kafka": ["kafka_2.13"],
     "rocketmq": ["rocketmq-broker", "rocketmq-namesrv"],
     "rocketmq-proxy": ["rocketmq-proxy"],
     "rocketmq-client": ["rocketmq-client"],
+    "rocketmq-client-java": ["rocketmq-client-java"],
 }
 _HOME = Path(__file__).resolve().parents[2] / ".bench" / "java"
 _PLUGIN = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath"

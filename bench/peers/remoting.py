@@ -1,21 +1,23 @@
 """RocketMQ's remoting protocol for the thin client: the same bytes go to trimq and to Apache's brokers.
 
-Sends are SEND_MESSAGE_V2 with a JSON header, as Java clients write them; batches and pulls likewise. They carry no
-unique ids: the other brokers' thin clients send none either.
+Sends are SEND_MESSAGE_V2 with a JSON header, as Java clients write them; batches and pulls likewise. `Sends`
+carry no unique ids: the other brokers' thin clients send none either.
 """
 
 from __future__ import annotations
 
 import json
+import random
 import socket
 from struct import Struct
 
+from bench.peers.base import QUEUES
 from bench.thin import Refused
 from trimq.message.batch import BatchElement, encode_batch
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.signature import Credentials
 
-__all__ = ["Pulls", "Sends"]
+__all__ = ["Pulls", "Sends", "SendsWithIds"]
 
 _FIRST = 1_000_000_000
 """Opaques have ten digits, so that a request is built by one join."""
@@ -85,6 +87,28 @@ class Sends(_Frames):
             if not buffer.startswith(_OK, begin + 4):
                 raise Refused(buffer[begin + 4 : min(end, begin + 400)].decode(errors="replace"))
         return len(frames), len(frames) * self._batch
+
+
+class SendsWithIds(Sends):
+    """Sends as applications make them: each with a unique id, a tag and a key, to `QUEUES` queues in turn."""
+
+    def __init__(self, topic: str, body_bytes: int) -> None:
+        super().__init__(topic, body_bytes)
+        self._id = random.getrandbits(80) << 48
+        self._body = bytes(body_bytes)
+        self._header = (
+            b'{"code":%d,"extFields":{"a":"bench","b":"%b","c":"TBW102","d":"4","e":"%%d","f":"0","g":"1700000000000",'
+            b'"h":"0","i":"KEYS\\u0001order-%%d\\u0002UNIQ_KEY\\u0001%%032X\\u0002TAGS\\u0001paid\\u0002","j":"0",'
+            b'"k":"false","m":"false"},"flag":0,"language":"JAVA","opaque":%%d'
+        ) % (RequestCode.SEND_MESSAGE_V2, topic.encode()) + _TAIL
+
+    def requests(self, count: int) -> bytes:
+        made = []
+        for number in range(self._next, self._next + count):
+            header = self._header % (number % QUEUES, number, self._id + number, number)
+            made += _WORDS.pack(4 + len(header) + len(self._body), len(header)), header, self._body
+        self._next += count
+        return b"".join(made)
 
 
 class Pulls(_Frames):

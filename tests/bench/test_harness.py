@@ -16,10 +16,11 @@ from bench.loads import LOADS, Figure, SideBySide, side_by_side
 from bench.peers.base import NotToBeHad
 from bench.peers.nats import _Publishes as NatsPublishes
 from bench.peers.rabbitmq import _Publishes as RabbitPublishes
-from bench.peers.remoting import Pulls, Sends
+from bench.peers.remoting import Pulls, Sends, SendsWithIds
 from bench.peers.trimq import PURE, opener
 from bench.thin import Refused, drive, drive_connections
 from trimq.message.batch import iter_batch
+from trimq.message.properties import parse
 from trimq.wire.command import decode, response_to
 from trimq.wire.signature import Credentials, is_signed
 
@@ -37,6 +38,12 @@ def test_sends_are_requests_that_a_broker_reads() -> None:
     read = [decode(frame) for frame in frames(Sends("t", 7).requests(3))]
     assert len({each.opaque for each in read}) == 3
     assert all(each.code == 310 and each.body == bytes(7) and each.ext["b"] == "t" for each in read)
+
+
+def test_sends_with_ids_go_to_all_queues() -> None:
+    read = [decode(frame) for frame in frames(SendsWithIds("t", 7).requests(16))]
+    assert len({parse(each.ext["i"].encode())["UNIQ_KEY"] for each in read}) == 16
+    assert {each.ext["e"] for each in read} == set("01234567")
 
 
 def test_sends_of_an_account_are_signed() -> None:
