@@ -31,6 +31,7 @@ from broker.store.dispatch import COMPILED
 from broker.store.fs import open_file_system
 from trimq.errors import first_cause
 from trimq.logs import setup
+from trimq.platform import boot_id
 from trimq.remoting.system import SystemClock, TrioNetwork, connection_limit
 from trimq.typed_values import address_list
 from trimq.version import full_version
@@ -85,14 +86,6 @@ def _own_address(namesrv: Sequence[str]) -> str:
         attempts += 1
         time.sleep(1)
     return min(found, key=lambda address: ipaddress.ip_address(address).is_loopback)
-
-
-def boot_id() -> str:
-    """Of this start of the machine; "" where the system does not tell."""
-    try:
-        return Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
-    except OSError:
-        return ""
 
 
 def _load(arguments: argparse.Namespace) -> list[Loaded]:

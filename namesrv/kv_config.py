@@ -15,6 +15,7 @@ from typing import Protocol
 import msgspec
 import trio
 
+from trimq.platform import sync_file
 from trimq.typed_text import decode
 from trimq.typed_values import UNDECODED
 
@@ -113,10 +114,10 @@ class KVFile:
         with temporary.open("wb") as file:
             file.write(data)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         temporary.replace(self._path)
         directory = os.open(self._path.parent, os.O_RDONLY)
         try:
-            os.fsync(directory)
+            sync_file(directory)
         finally:
             os.close(directory)

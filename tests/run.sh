@@ -24,6 +24,7 @@ if [ "$mode" != interop ]; then
   check ruff format --check .
   check ruff check .
   check mypy
+  check mypy --platform darwin --cache-dir .mypy_cache/darwin
   check lint-imports
 fi
 case "$mode" in

@@ -5,12 +5,33 @@ Each is chosen by whether the standard library has it, so tests can reach the fa
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+from pathlib import Path
 
-__all__ = ["SOCKETS_ARE_FILES", "raise_open_files_limit", "write_parts"]
+try:
+    import fcntl
+except ImportError:  # Windows
+    fcntl = None  # type: ignore[assignment]
+
+__all__ = [
+    "SOCKETS_ARE_FILES",
+    "allocate",
+    "boot_id",
+    "evict_from_cache",
+    "first_ephemeral_port",
+    "open_counter",
+    "raise_open_files_limit",
+    "runs_with",
+    "sync_data",
+    "sync_file",
+    "write_parts",
+]
+
+PROC = Path("/proc")
 
 SOCKETS_ARE_FILES = hasattr(os, "writev")
 """Whether `os.read` and `os.write` accept a socket's descriptor. They do not on Windows."""
@@ -36,3 +57,96 @@ def raise_open_files_limit() -> int | None:
                 resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
                 soft = wanted
     return None if soft == resource.RLIM_INFINITY else soft
+
+
+def sync_file(fd: int) -> None:
+    """Make a file or directory durable. On macOS, `fsync` alone leaves the data in the drive's cache."""
+    if not _full_sync(fd):
+        os.fsync(fd)
+
+
+def sync_data(fd: int) -> None:
+    """Like `sync_file`, but may skip metadata that reading does not need."""
+    if not _full_sync(fd):
+        getattr(os, "fdatasync", os.fsync)(fd)
+
+
+def _full_sync(fd: int) -> bool:
+    """False if `F_FULLFSYNC` is not supported here. Other errors are raised, since a second sync may hide them."""
+    command = getattr(fcntl, "F_FULLFSYNC", None)
+    if sys.platform == "win32" or command is None:
+        return False
+    try:
+        fcntl.fcntl(fd, command)
+    except OSError as error:
+        if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+            raise
+        return False
+    return True
+
+
+def allocate(fd: int, at: int, size: int) -> bool:
+    """Extend a file by zeros without writing them. False if the platform cannot. Raises `OSError`."""
+    fallocate = getattr(os, "posix_fallocate", None)
+    if fallocate is not None:
+        fallocate(fd, at, size)
+    return fallocate is not None
+
+
+def evict_from_cache(fd: int) -> None:
+    """Drop a synced file from the page cache, where the platform can."""
+    if sys.platform == "linux" and hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def open_counter() -> tuple[int, ...]:
+    """Descriptors through which a thread wakes an event loop: an eventfd, or the two ends of a pipe.
+
+    The thread writes 64-bit numbers to the last one. The loop reads and sums them from the first, which never blocks.
+    """
+    if sys.platform == "linux" and hasattr(os, "eventfd"):
+        return (os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK),)
+    read_end, write_end = os.pipe()
+    os.set_blocking(read_end, False)  # type: ignore[attr-defined, unused-ignore]
+    return read_end, write_end
+
+
+def boot_id() -> str:
+    """An id that changes whenever the machine boots; empty if it is unknown."""
+    with suppress(OSError):
+        return (PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
+    return _output("sysctl", "-n", "kern.bootsessionuuid").decode().strip()
+
+
+def first_ephemeral_port() -> int:
+    """Outgoing connections use no port below this one."""
+    try:
+        return int((PROC / "sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+    except (OSError, ValueError, IndexError):
+        return 32_768  # Linux's default; those of macOS and Windows are higher
+
+
+def runs_with(pid: int, variable: str) -> bool:
+    """Whether a process is alive, and was started with `NAME=VALUE` in its environment."""
+    wanted = os.fsencode(variable)
+    if not (PROC / "self").exists():
+        state, _, line = _output("ps", "eww", "-o", "stat=", "-o", "command=", "-p", str(pid)).strip().partition(b" ")
+        return not state.startswith(b"Z") and b" %b " % wanted in b" %b " % line
+    try:
+        environment = (PROC / f"{pid}/environ").read_bytes()
+        state = (PROC / f"{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
+    except (OSError, IndexError):
+        return False
+    return state != b"Z" and wanted in environment.split(b"\0")
+
+
+def _output(program: str, *arguments: str) -> bytes:
+    """Empty if the program is missing or fails."""
+    import shutil
+    import subprocess
+
+    path = shutil.which(program, path=f"{os.environ.get('PATH', '')}:/bin:/usr/sbin")
+    try:
+        return subprocess.run([path or program, *arguments], capture_output=True, check=True).stdout  # noqa: S603
+    except (OSError, subprocess.CalledProcessError):
+        return b""

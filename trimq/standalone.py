@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple, Self, TypeVar, TypeVarTuple
 import trio
 
 from trimq.message.names import DEFAULT_TOPIC
+from trimq.platform import boot_id
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.system import SystemClock, TrioNetwork
 from trimq.servers import BUILTINS
@@ -141,7 +142,6 @@ def standalone_config(path: Path | None = None, defaults: Mapping[str, str] | No
 @asynccontextmanager
 async def open_servers(directory: Path | None, port: int, config: BrokerConfig) -> AsyncIterator[tuple[str, Replica]]:
     """Run a name server on `port`, and a broker with `config`. Yields the name server's address and the replica."""
-    from broker.__main__ import boot_id
     from broker.config import Strategy
     from broker.process import Env, open_broker
     from broker.store.fs import open_file_system

@@ -14,7 +14,7 @@ from libc.stdint cimport uint64_t
 from libc.stdlib cimport calloc, free
 from posix.types cimport off_t
 from posix.uio cimport iovec, pwritev
-from posix.unistd cimport fdatasync, getpid, pid_t, read, write
+from posix.unistd cimport getpid, pid_t, read, write
 
 import os
 from collections import deque
@@ -42,9 +42,30 @@ cdef extern from "<pthread.h>" nogil:
     int pthread_cond_signal(pthread_cond_t* cond)
     int pthread_cond_wait(pthread_cond_t* cond, pthread_mutex_t* mutex)
 
-cdef extern from "<fcntl.h>" nogil:
-    unsigned int SYNC_FILE_RANGE_WRITE
-    int sync_file_range(int fd, off_t at, off_t size, unsigned int flags)
+cdef extern from * nogil:
+    """
+    #include <errno.h>
+    #include <fcntl.h>
+    #include <unistd.h>
+
+    /* As trimq.platform.sync_data. */
+    static int sync_data(int fd) {
+    #ifdef F_FULLFSYNC
+        if (fcntl(fd, F_FULLFSYNC) != -1) return 0;
+        return errno == ENOTSUP || errno == ENOTTY || errno == EINVAL ? fsync(fd) : -1;
+    #else
+        return fdatasync(fd);
+    #endif
+    }
+
+    static void start_writeback(int fd, off_t at, off_t size) {
+    #ifdef SYNC_FILE_RANGE_WRITE
+        sync_file_range(fd, at, size, SYNC_FILE_RANGE_WRITE);
+    #endif
+    }
+    """
+    int sync_data(int fd)
+    void start_writeback(int fd, off_t at, off_t size)
 
 cdef enum:
     BEHIND = 1 << 20        # what is written without a sync sets out for the disk in such pieces
@@ -62,7 +83,8 @@ cdef struct Job:
 
 cdef struct JobQueue:           # where the loop leaves jobs for the thread
     int fd
-    int event
+    int event           # the loop reads here how many jobs have ended
+    int notify          # the thread writes it here: the same eventfd, or the other end of a pipe
     bint closing
     Job* first
     Job* last
@@ -101,7 +123,7 @@ cdef int _write(int fd, Job* job) noexcept nogil:
 
 
 cdef int _sync(int fd) noexcept nogil:
-    while fdatasync(fd):
+    while sync_data(fd):
         if errno != EINTR:
             return errno
     return 0
@@ -132,9 +154,9 @@ cdef void* _run(void* argument) noexcept nogil:
             fault = error
         job.error = error
         behind = 0 if job.sync else job.at & -<off_t>BEHIND
-        write(queue.event, &one, sizeof(one))
+        write(queue.notify, &one, sizeof(one))
         if behind > set_out:    # only a hint, so that the next sync is short: it leaves all errors to that sync
-            sync_file_range(queue.fd, set_out, behind - set_out, SYNC_FILE_RANGE_WRITE)
+            start_writeback(queue.fd, set_out, behind - set_out)
             set_out = behind
 
 
@@ -147,7 +169,7 @@ cdef class DiskThread:
     cdef pid_t process      # a fork has the object and not the thread
     cdef object held        # of each job that is not collected: its address, and what it writes
 
-    def __cinit__(self, int fd, int event):
+    def __cinit__(self, int fd, int event, int notify=-1):
         cdef sigset_t all_signals, before
         self.held = deque()
         self.queue = <JobQueue*>calloc(1, sizeof(JobQueue))
@@ -155,6 +177,7 @@ cdef class DiskThread:
             raise MemoryError
         self.queue.fd = fd
         self.queue.event = event
+        self.queue.notify = event if notify < 0 else notify
         pthread_mutex_init(&self.queue.lock, NULL)
         pthread_cond_init(&self.queue.more, NULL)
         sigfillset(&all_signals)
@@ -192,7 +215,12 @@ cdef class DiskThread:
     def ended(self):
         cdef uint64_t count = 0
         cdef Job* job
-        read(self.queue.event, &count, sizeof(count))
+        cdef uint64_t[32] numbers
+        cdef ssize_t i, size = sizeof(numbers)
+        while size == sizeof(numbers):
+            size = read(self.queue.event, numbers, sizeof(numbers))
+            for i in range(size // 8):
+                count += numbers[i]
         errors = []
         while count:
             count -= 1

@@ -9,10 +9,10 @@ Promises of every implementation (`tests/store/test_fs.py` runs one suite over a
 - A call that has begun outlives cancellation: the caller gets `Cancelled` after the disk is done, never in the middle.
 - A new, renamed or removed name is durable only after `sync_dir` of its directory.
 
-The real implementation gives each file that is written one thread of its own, which tells the loop through an eventfd
-what has ended. It is compiled where there was a compiler (`disk_thread.pyx`): then it never waits for the interpreter,
-nor the loop for it. The loop reads what the page cache has. All other calls use Trio's threads, with a limiter of their
-own. Nothing maps files into memory: a page fault would block the loop where no one sees it.
+The real implementation gives each file that is written its own thread, which reports finished jobs to the loop through
+an eventfd or a pipe. It is compiled where there was a compiler (`disk_thread.pyx`): then it never waits for the
+interpreter, nor the loop for it. The loop reads what the page cache has. All other calls use Trio's threads, with their
+own limiter. No file is mapped into memory: a page fault would block the loop unnoticed.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ from typing import Final, Protocol, TypeVar, runtime_checkable
 
 import outcome
 import trio
+
+from trimq import platform
 
 __all__ = [
     "Allocating",
@@ -59,7 +61,7 @@ IOV_MAX: Final = 1024
 """Buffers per pwritev (Linux's UIO_MAXIOV)."""
 
 RWF_NOWAIT: Final[int | None] = getattr(os, "RWF_NOWAIT", None)
-"""`None` where Python was built for a C library without preadv2: older musl, glibc before 2.26."""
+"""`None` where the C library has no preadv2: macOS, older musl, glibc before 2.26."""
 
 PROMPT_READ_BYTES: Final = 256 * 1024
 """Largest read that the loop does itself when the page cache has it: some 50 µs."""
@@ -269,17 +271,20 @@ def _pwrite_all(fd: int, at: int, parts: Sequence[bytes]) -> None:
 
 Done = Callable[[OSError | None], None]
 
+_ONE: Final = (1).to_bytes(8, sys.byteorder)
+_COUNTER_READ_BYTES: Final = 256
+
 
 class PythonDiskThread:
     """Writes and syncs one open file, job after job. The twin of `DiskThread`, for where there was no compiler.
 
-    The number that can be read from `event`, an eventfd, says how many jobs have ended. After a failed job with a sync
-    all later ones fail too, unwritten.
+    It counts the jobs that have ended in `counter`, from `platform.open_counter`. After a failed job with a sync, all
+    later ones fail too, unwritten.
     """
 
-    def __init__(self, fd: int, event: int) -> None:
+    def __init__(self, fd: int, *counter: int) -> None:
         self._fd = fd
-        self._event = event
+        self._counter = counter
         self._jobs: SimpleQueue[tuple[int, Sequence[bytes], bool] | None] = SimpleQueue()
         self._ended: SimpleQueue[int] = SimpleQueue()
         self._thread = threading.Thread(target=self._run, name=f"disk {fd}", daemon=True)
@@ -291,10 +296,11 @@ class PythonDiskThread:
 
     def ended(self) -> list[int]:
         """Of each job that has ended since the last call, in order: the error number, 0 when all went well."""
-        try:
-            count = os.eventfd_read(self._event)
-        except BlockingIOError:
-            return []
+        count, data = 0, None
+        with suppress(BlockingIOError):
+            while data is None or len(data) == _COUNTER_READ_BYTES:
+                data = os.read(self._counter[0], _COUNTER_READ_BYTES)
+                count += sum(memoryview(data).cast("Q"))
         return [self._ended.get_nowait() for _ in range(count)]
 
     def stop(self) -> None:
@@ -311,13 +317,13 @@ class PythonDiskThread:
                 try:
                     _pwrite_all(self._fd, at, parts)
                     if sync:
-                        os.fdatasync(self._fd)
+                        platform.sync_data(self._fd)
                 except OSError as error:
                     failed = error.errno or errno.EIO
             if sync:
                 fault = failed
             self._ended.put(failed)
-            os.eventfd_write(self._event, 1)
+            os.write(self._counter[-1], _ONE)
 
 
 try:
@@ -332,11 +338,12 @@ class _Writer:
     def __init__(self, fd: int) -> None:
         self.fault: OSError | None = None
         """Why nothing more can be written: a write with a sync failed."""
-        self._event = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._counter = platform.open_counter()
+        self._event = self._counter[0]
         try:
-            self._thread = DiskThread(fd, self._event)
+            self._thread = DiskThread(fd, *self._counter)
         except BaseException:
-            os.close(self._event)
+            self._close_counter()
             raise
         self._under_way: deque[tuple[bool, Done]] = deque()
         self._closed = False
@@ -371,7 +378,11 @@ class _Writer:
         self._notify()
         self._closed = True
         trio.lowlevel.notify_closing(self._event)
-        os.close(self._event)
+        self._close_counter()
+
+    def _close_counter(self) -> None:
+        for descriptor in self._counter:
+            os.close(descriptor)
 
     async def _listen(self) -> None:
         with suppress(trio.ClosedResourceError):
@@ -445,8 +456,7 @@ class _RealFile:
         def allocate() -> bool:
             with suppress(OSError):  # not on this file system, or not so much: writing finds out
                 if os.fstat(self._fd).st_size == at:
-                    os.posix_fallocate(self._fd, at, size)
-                    return True
+                    return platform.allocate(self._fd, at, size)
             return False
 
         return await self._in_thread(allocate)
@@ -567,7 +577,7 @@ class RealFileSystem:
         def sync() -> None:
             fd = os.open(full, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             try:
-                os.fsync(fd)
+                platform.sync_file(fd)
             finally:
                 os.close(fd)
 

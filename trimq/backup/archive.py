@@ -34,6 +34,7 @@ from trimq.backup.catalog import ACCOUNTS, CUTS, SCHEDULES, SUBSCRIPTIONS, Saved
 from trimq.backup.cluster import BrokerLayout, QueueSpan
 from trimq.errors import BadInput, BadRequest, RecordError
 from trimq.message.record import unpack_record
+from trimq.platform import sync_file
 from trimq.wire.body.catalog import CatalogEntry
 
 __all__ = [
@@ -146,7 +147,7 @@ def store(folder: Path, manifest: Manifest) -> None:
     with path.open("wb") as file:
         file.write(msgspec.json.format(msgspec.json.encode(manifest), indent=1))
         file.flush()
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
     path.replace(folder / "backup.json")
     _sync(folder)
 
@@ -174,7 +175,7 @@ def load_accounts(folder: Path, manifest: Manifest) -> list[CatalogEntry]:
 def _sync(path: Path) -> None:
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
 

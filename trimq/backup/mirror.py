@@ -14,7 +14,6 @@ again at the source ends the run, since the offsets in the file are those of its
 
 from __future__ import annotations
 
-import os
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -48,6 +47,7 @@ from trimq.client.timing import side_by_side
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import Record, unpack_records
+from trimq.platform import sync_file
 from trimq.wire.body.catalog import CatalogEntry
 
 __all__ = ["Mirror", "Mirrored", "MirroredQueue"]
@@ -373,7 +373,7 @@ class Mirror:
         with new.open("wb") as file:
             file.write(raw)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         new.replace(self._file)
 
 

@@ -75,10 +75,12 @@ def command(
     import trio
 
     from trimq.logs import setup
+    from trimq.platform import raise_open_files_limit
     from trimq.typed_text import real_path
     from trimq.typed_values import ConfigError
 
     setup(log_level)
+    raise_open_files_limit()  # 256 by default on macOS
     try:
         directory = real_path("--dir", directory, os.environ)
         config = _configure(path, port, broker_port, bind, quiet=print_address)

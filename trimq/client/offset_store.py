@@ -11,7 +11,6 @@ file is JSON and is replaced atomically. An unreadable file is an error at start
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from trimq.client.model import Queue
 from trimq.client.requests import BrokerApi
 from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
+from trimq.platform import sync_file
 
 __all__ = ["COMMIT_EVERY_S", "PARALLEL", "LocalOffsets", "OffsetStore"]
 
@@ -115,7 +115,7 @@ class LocalOffsets:
         with fresh.open("w") as file:
             file.write(text)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         fresh.replace(self._path)
 
 

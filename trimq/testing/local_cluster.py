@@ -29,8 +29,10 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from broker.config import ConfigError, parse_settings
+from trimq.platform import first_ephemeral_port, runs_with
 from trimq.remoting.client import SCHEME
 from trimq.remoting.websocket import PORT_OFFSET
 from trimq.testing.faulty_broker import InjectedFaults, write_faults
@@ -43,7 +45,6 @@ BLOCK_PORTS = 1000
 _STRIDE = 20
 _OFFSETS = (0, 1, PORT_OFFSET, 8)
 """Client, HA, WebSocket and metrics ports of one replica, from its client port."""
-_FALLBACK_EPHEMERAL_START = 32768
 
 _TOKEN = "TRIMQ_CLUSTER_TOKEN"  # noqa: S105 - the name of a variable, not a secret
 
@@ -121,7 +122,7 @@ def free_layout(*, nodes: int, groups: int, start: int = 12_000) -> Layout:
     Below that range no outgoing connection of anybody can take a port between this look and the start. Nor can a
     cluster that is made at the same moment, by this process or another one: the block is claimed.
     """
-    limit = _ephemeral_start() - BLOCK_PORTS
+    limit = first_ephemeral_port() - BLOCK_PORTS
     blocks = list(range(start, limit, _CLAIM_PORTS))
     random.Random().shuffle(blocks)
     for base in [*blocks, *range(2_000, start, BLOCK_PORTS)]:
@@ -147,13 +148,6 @@ def _claim(ports: range) -> bool:
     return True
 
 
-def _ephemeral_start() -> int:
-    try:
-        return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
-    except (OSError, ValueError, IndexError):
-        return _FALLBACK_EPHEMERAL_START
-
-
 def start(command: Sequence[str], *, token: str, log: Path, cwd: Path) -> int:
     """Start a process that outlives us, its output appended to `log`. Returns its pid."""
     with log.open("ab") as output:
@@ -177,12 +171,7 @@ def alive(pid: int, token: str) -> bool:
         # Nobody else's pid before it is polled. Its environment is not looked at: in the middle of exec, which a busy
         # machine can stretch, a process has none yet.
         return own[0].poll() is None
-    try:
-        environment = Path(f"/proc/{pid}/environ").read_bytes()
-        state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
-    except (OSError, IndexError):
-        return False
-    return state != b"Z" and f"{_TOKEN}={token}".encode() in environment.split(b"\0")
+    return runs_with(pid, f"{_TOKEN}={token}")
 
 
 def send_signal(pid: int, token: str, number: signal.Signals) -> bool:
@@ -276,7 +265,7 @@ class LocalCluster:
             nodes=node_names(nodes),
             strategy=strategy,
             flush=flush,
-            token=f"{directory.resolve()}:{layout.base_port}",
+            token=f"{quote(os.fsencode(directory.resolve()))}:{layout.base_port}",  # ASCII, which `ps` does not escape
             extra=dict(extra or {}),
             faulty=faulty,
             hosts=dict(namespaces.hosts) if namespaces else {},
