@@ -380,6 +380,7 @@ class BrokerConfig:
     tier_local_bytes: int = _key("tierLocalBytes", values.integer(0, 1 << 50, unit="bytes"), 16 * _GIB)
     tier_account: Credentials | None = _key("tierCredentials", account("accessKey", "secretKey"), None)
     tier_region: str = _key("tierRegion", values.text(r"[\w-]{1,63}", "the name of a region"), "us-east-1")
+    tier_addressing: str = _key("tierAddressing", values.text("auto|path|virtual", "auto, path or virtual"), "auto")
 
     # --- topics and consumer groups
     default_topic_queues: int = _key("defaultTopicQueueNums", values.integer(1, 65_536), 8)
@@ -602,6 +603,8 @@ class BrokerConfig:
             )
         if self.tier.startswith("http") != (self.tier_account is not None):
             raise ConfigError("tierCredentials and a bucket's URL in tierLocation: both are needed, or none")
+        if self.tier_addressing != "auto" and self.tier_account is None:
+            raise ConfigError("tierAddressing needs a bucket's URL in tierLocation")
         if self.segment_bytes % 4096:
             raise ConfigError(f"mappedFileSizeCommitLog = {self.segment_bytes}: allowed is a multiple of 4096")
         if self.fetch_namesrv and not self.namesrv and not self.address_server:

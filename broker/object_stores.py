@@ -7,12 +7,13 @@ A bucket is reached at the configured endpoint with the configured account: noth
 from __future__ import annotations
 
 import os
+import re
 import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar, cast
+from typing import Any, BinaryIO, Final, TypeVar, cast
 from urllib.parse import urlsplit
 
 import trio
@@ -20,6 +21,7 @@ import trio
 from broker.config import BrokerConfig
 from broker.store.errors import StoreRefused
 from broker.store.tier import COPY_BYTES, UPKEEP_S, ObjectStore, Read
+from trimq.platform import evict_from_cache, sync_file
 from trimq.wire.signature import Credentials
 
 __all__ = ["Bucket", "Folder", "object_store"]
@@ -28,13 +30,20 @@ T = TypeVar("T")
 THREADS: Final = 16
 PART_BYTES: Final = 8 << 20
 CONNECT_S: Final = 3.0
+RETRIES: Final = 5
+BACKOFF_S: Final = 0.1
+"""Doubles with each retry. All delays together stay below a reader's timeout of 4 s."""
+RETRY_AFTER_MAX_S: Final = 5.0
+"""A server may ask for hours, but a waiting request occupies one of the few threads."""
+VIRTUAL_HOSTS: Final = (".myqcloud.com", ".tencentcos.cn")
+"""Services that require the bucket in the host name. The library already knows Amazon's and Alibaba's."""
 
 
 def object_store(config: BrokerConfig) -> ObjectStore:
     """The tier that is configured. It is not asked anything yet. Raises `StoreRefused`."""
     if config.tier_account is None:
         return Folder(Path(config.tier))
-    return Bucket(config.tier, config.tier_account, config.tier_region)
+    return Bucket(config.tier, config.tier_account, config.tier_region, config.tier_addressing)
 
 
 class _Source:
@@ -107,13 +116,13 @@ class Folder(_Blocking):
                 part.chmod(0o600)  # the log holds the secrets of accounts
             shutil.copyfileobj(source, file, COPY_BYTES)
             file.flush()
-            os.fsync(file.fileno())
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)  # it is to be read back from the medium
+            sync_file(file.fileno())
+            evict_from_cache(file.fileno())  # so that the verification reads the medium
         part.replace(self._root / name)
         for folder in folders:
             descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
             try:
-                os.fsync(descriptor)
+                sync_file(descriptor)
             finally:
                 os.close(descriptor)
 
@@ -142,10 +151,34 @@ class Folder(_Blocking):
             raise OSError("there is no such folder: make it, or mount it")
 
 
+def _retry_policy() -> Any:  # Any: urllib3 is optional
+    """Retry throttling and server errors, with exponential back-off and jitter."""
+    import urllib3
+
+    class Retry(urllib3.Retry):  # type: ignore[misc]
+        def parse_retry_after(self, retry_after: str) -> float:
+            try:
+                return min(float(super().parse_retry_after(retry_after)), RETRY_AFTER_MAX_S)
+            except urllib3.exceptions.InvalidHeader:
+                return 0
+
+    return Retry(
+        RETRIES,
+        connect=0,
+        read=2,
+        other=0,
+        redirect=False,
+        status_forcelist=(429, 500, 502, 503, 504),
+        allowed_methods=None,  # also POST: repeating one leaves at most an incomplete multipart upload
+        backoff_factor=BACKOFF_S,
+        backoff_jitter=BACKOFF_S,
+    )
+
+
 class Bucket(_Blocking):
     """`location` is `http[s]://host[:port]/bucket[/prefix]`."""
 
-    def __init__(self, location: str, account: Credentials, region: str) -> None:
+    def __init__(self, location: str, account: Credentials, region: str, addressing: str = "auto") -> None:
         super().__init__()
         try:
             import minio
@@ -159,7 +192,7 @@ class Bucket(_Blocking):
         connections = urllib3.PoolManager(
             maxsize=THREADS,
             timeout=urllib3.Timeout(connect=CONNECT_S, read=UPKEEP_S),
-            retries=urllib3.Retry(2, connect=0, redirect=False, status_forcelist=(500, 502, 503, 504)),
+            retries=_retry_policy(),
         )
         try:
             self._client = minio.Minio(
@@ -172,6 +205,16 @@ class Bucket(_Blocking):
             )
         except ValueError as error:
             raise StoreRefused(f"tierLocation = {location!r}: {error}") from None
+        host = url.hostname or ""
+        if addressing == "path":
+            self._client.disable_virtual_style_endpoint()
+        elif addressing == "virtual" or host.endswith(VIRTUAL_HOSTS):
+            if not re.search(r"[a-z]", host) or ":" in host or (url.scheme == "https" and "." in self._bucket):
+                raise StoreRefused(
+                    f"tierLocation = {location!r}: virtual-host addressing needs a host name, and with https a bucket"
+                    " name without dots; or set tierAddressing=path"
+                )
+            self._client.enable_virtual_style_endpoint()
 
     def __str__(self) -> str:
         return self._location

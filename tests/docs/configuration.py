@@ -108,6 +108,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "tierLocalBytes": "with a tier: the size of the log and indexes kept on local disk",
         "tierCredentials": "the credentials for the bucket",
         "tierRegion": "the region used to sign requests to the bucket",
+        "tierAddressing": "`virtual` puts the bucket in the host name, and `path` in the path. `auto` is virtual for Amazon S3, Alibaba OSS and Tencent COS",
     },
     "Topics and consumer groups": {
         "autoCreateTopicEnable": "a send to an unknown topic creates it",
