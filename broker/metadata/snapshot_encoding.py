@@ -1,4 +1,4 @@
-"""Encodes a snapshot in a worker thread without keeping the event loop from running.
+"""Encodes and decodes a snapshot in a worker thread without keeping the event loop from running.
 
 A thread gives up the interpreter's lock only while it runs Python code. One call of `cbor2.dumps` on a large table runs
 none, and neither does the garbage collection or the release of a million rows.
@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import cbor2
 
-__all__ = ["Rows", "encode_snapshot"]
+__all__ = ["Rows", "decode_snapshot", "encode_snapshot"]
 
 _ARRAY: Final = 4
 """CBOR's major type."""
@@ -40,6 +40,12 @@ class _Output(io.BytesIO):
         return super().write(data)
 
 
+class _Input(io.BytesIO):
+    def read(self, size: int | None = -1, /) -> bytes:
+        """As `_Output.write`, for the decoder."""
+        return super().read(size)
+
+
 def _encode_rows(encoder: cbor2.CBOREncoder, rows: object) -> None:
     if not isinstance(rows, Rows):
         raise cbor2.CBOREncodeError(f"a snapshot cannot hold {type(rows).__name__}")
@@ -53,3 +59,8 @@ def encode_snapshot(data: object) -> bytes:
     output = _Output()
     cbor2.dump(data, output, canonical=True, default=_encode_rows)
     return output.getvalue()
+
+
+def decode_snapshot(data: bytes) -> Any:  # Any: whatever the bytes hold
+    """Raises as `cbor2.loads` does."""
+    return cbor2.load(_Input(data))

@@ -16,8 +16,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import cbor2
-
 from broker.metadata import ops
 from broker.metadata.accounts import AccountDel, AccountPut, Accounts
 from broker.metadata.change_times import TIMED_OPS, ChangeTimes
@@ -28,7 +26,7 @@ from broker.metadata.offsets import Offsets
 from broker.metadata.pop import PopTable
 from broker.metadata.producers import Producers, SequenceRun, pack_positions
 from broker.metadata.settings import ProgressTable, SettingsTable
-from broker.metadata.snapshot_encoding import encode_snapshot
+from broker.metadata.snapshot_encoding import decode_snapshot, encode_snapshot
 from broker.metadata.tables import Applied
 from broker.metadata.timers import Timers
 from broker.metadata.topics import Topics
@@ -284,7 +282,7 @@ class GroupState:
     def restore(self, data: bytes) -> None:
         """Become what `snapshot` saw. Raises `ops.NewerVersion` or `ops.ControlError`; the state is undefined then."""
         try:
-            raw: Any = cbor2.loads(data)
+            raw = decode_snapshot(data)
             version = raw["format"]
         except Exception as problem:
             raise ops.ControlError(f"state snapshot of {len(data)} bytes is malformed: {problem!r}") from problem

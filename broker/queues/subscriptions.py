@@ -230,12 +230,8 @@ class SubscriptionRegistry(Component):
 
     # --- between replica groups
 
-    def records(self) -> list[SubscriptionRecord]:
-        """All subscriptions, by group and topic."""
-        found = [each for group in self._state.groups.all() for each in self._records_of(group)]
-        return sorted(found, key=lambda record: (record.group, record.topic))
-
-    def _records_of(self, group: GroupInfo) -> Iterator[SubscriptionRecord]:
+    def records(self, group: GroupInfo) -> Iterator[SubscriptionRecord]:
+        """A group's subscriptions, in no order."""
         state = self._state
         tids = {tid_of(key) for key in state.offsets.of_group(group.gid)}
         named = {topic.name for tid in tids if (topic := state.topics.by_id.get(tid)) is not None}

@@ -504,7 +504,8 @@ class MessageStore:
                 raise StoreRefused(f"meta/{index:020d} belongs to another log: remove the store, or put its own back")
             if index > self.log.last.index or self.log.entry_id(index) != found.at:
                 continue  # of a tail that is gone; recovery has judged that already
-            self.machine.restore(found.machine)
+            # Nothing reads the machine yet, but the process's other replicas share this event loop.
+            await offload(self.fs, partial(self.machine.restore, found.machine))
             await self._recover_index(found)
             self._dispatcher.start_at(index, found.at.end)
             self._snapshots = await remove_old(self.fs)

@@ -8,7 +8,7 @@ import cbor2
 import pytest
 
 from broker.metadata.ops import key_of
-from broker.metadata.snapshot_encoding import Rows, _Output, encode_snapshot
+from broker.metadata.snapshot_encoding import Rows, _Input, _Output, decode_snapshot, encode_snapshot
 from broker.metadata.state import GroupState
 from broker.metadata.transactions import Half
 
@@ -36,6 +36,19 @@ def test_the_encoder_returns_to_the_interpreter_often(monkeypatch: pytest.Monkey
     restored = GroupState()
     restored.restore(state.snapshot()())
     assert restored.transactions.open == state.transactions.open
+    assert max(sizes) < 16_384 < sum(sizes)
+
+
+def test_the_decoder_returns_to_the_interpreter_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    rows = [[n, n, n] for n in range(20_000)]
+    read, sizes = _Input.read, list[int]()
+
+    def counted(source: _Input, size: int) -> bytes:
+        sizes.append(size)
+        return read(source, size)
+
+    monkeypatch.setattr(_Input, "read", counted)
+    assert decode_snapshot(encode_snapshot(rows)) == rows
     assert max(sizes) < 16_384 < sum(sizes)
 
 

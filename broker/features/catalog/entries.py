@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import TypeVar
 
 import msgspec
+import trio
 
 from broker.accounts import Account, Policy, Secret
 from broker.features.admin.groups import check_config, config_ops
@@ -46,6 +47,8 @@ __all__ = ["Catalog"]
 
 T = TypeVar("T")
 
+SLICE = 512
+"""Groups and subscriptions that are listed before other tasks run."""
 _KINDS = (ACCOUNT, CONSUMER_GROUP, REQUEST_MODE, SUBSCRIPTION, TOPIC)
 
 
@@ -57,17 +60,13 @@ class Catalog(Feature):
         self._peers = peers
         self._kinds = kinds
 
-    def entries(self, topics: Collection[str] = ()) -> list[CatalogEntry]:
+    async def entries(self, topics: Collection[str] = ()) -> list[CatalogEntry]:
         """All entries, accounts with their secrets; or those that the consumer groups of some topics need."""
         state, changed = self._state, self._state.change_times.changed
         if topics and all(state.topics.get(topic.encode(errors="replace")) is None for topic in topics):
             return []
         group_times = changed[CONSUMER_GROUP]
-        found = [
-            CatalogEntry.of(SUBSCRIPTION, each.group, each, self._time_of(each), each.topic)
-            for each in self._subscriptions.records()
-            if (not topics or each.topic in topics) and not _is_tool(each.group)
-        ]
+        found = await self._subscription_entries(topics)
         for (topic, group), (mode, share) in state.pop.modes().items():
             if (not topics or topic in topics) and state.groups.get(group) is not None:
                 value = SetRequestModeRequest(topic=topic, consumerGroup=group, mode=mode, popShareQueueNum=share)
@@ -85,6 +84,21 @@ class Catalog(Feature):
             for name, account in state.accounts.by_name.items()
         ]
         return [*found, *self._topic_kinds(), *self._deletions()]
+
+    async def _subscription_entries(self, topics: Collection[str]) -> list[CatalogEntry]:
+        """Other tasks run between slices. A group that is deleted meanwhile is outdated by its deletion's entry."""
+        groups, found, work = self._state.groups, [], 0
+        for gid in list(groups.by_id):
+            if work >= SLICE:
+                work = 0
+                await trio.lowlevel.checkpoint()
+            if (group := groups.by_id.get(gid)) is not None and not _is_tool(group.name):
+                for each in self._subscriptions.records(group):
+                    work += 1
+                    if not topics or each.topic in topics:
+                        found.append(CatalogEntry.of(SUBSCRIPTION, each.group, each, self._time_of(each), each.topic))
+                work += 1
+        return found
 
     def _time_of(self, record: SubscriptionRecord) -> int:
         """It exists here, so it is newer than the deletions here, even if it was derived from offsets."""

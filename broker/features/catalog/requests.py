@@ -44,7 +44,7 @@ class CatalogRequests(Feature):
         body, after = request.command.body, request.ext.get("after", "")
         topics = decode_body(body, set[str]) if body else set()
         await self._replicator.barrier()
-        entries = self._catalog.entries(topics)
+        entries = await self._catalog.entries(topics)
         accounts = await self._shown(request, [each for each in entries if each.kind == ACCOUNT])
         page: list[CatalogEntry] = []
         size = 0
