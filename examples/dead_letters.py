@@ -18,7 +18,7 @@ from dataclasses import replace
 import trio
 
 import trimq
-from trimq.client.dead_letters import Buried
+from trimq.admin.dead_letters import Buried
 
 
 async def main() -> None:

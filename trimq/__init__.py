@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from trimq import errors
-    from trimq.client.admin import Admin
+    from trimq.admin.api import Admin
     from trimq.client.client import Client, connect
     from trimq.client.model import (
         Batch,
@@ -90,7 +90,7 @@ __all__ = [
 ]
 
 _HOME = {
-    "Admin": "trimq.client.admin",
+    "Admin": "trimq.admin.api",
     "Batch": "trimq.client.model",
     "Client": "trimq.client.client",
     "DeadLetter": "trimq.client.model",

@@ -36,6 +36,8 @@ class RedriveMarks(Feature):
         topic = view.topic(header.topic.encode())
         if topic is None or not topic.name.startswith(DLQ_PREFIX) or not 0 <= header.queue_id < topic.read_queues:
             raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"{header.topic} has no dead-letter queue {header.queue_id}")
+        if not added and view.group(header.consumer_group) is None:
+            return request.success(body=encode_body([]))  # a read creates no group
         queue, gid = (
             self._queues.resolve(topic, header.queue_id),
             self._admission.ensure_group(header.consumer_group).gid,

@@ -30,6 +30,7 @@ from broker.metadata.groups import GroupInfo
 from broker.metadata.ops import GroupPut, Op, Scalar, TopicDel, TopicPut, encode_op, key_of
 from broker.metadata.topics import Topic
 from broker.replication.base import EntryFate, NotLeading, Settled, WriteOutcome
+from trimq.message.imports import REDRIVE_PREFIX
 from trimq.remoting.server import Replies
 from trimq.wire.codes import ResponseCode
 
@@ -206,7 +207,7 @@ class Admission:
             return known
         if not self.leader_term.config.creation.auto_create_group:
             raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {name!r} does not exist")
-        ops = self.group_ops(name)
+        ops = self.group_ops(name, retry_queues=0 if name.startswith(REDRIVE_PREFIX) else 1)  # it only keeps offsets
         self._put_ops(ops)
         assert isinstance(ops[0], GroupPut)
         return ops[0]

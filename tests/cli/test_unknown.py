@@ -21,10 +21,13 @@ import trimq
 from tests.cli.site import NO_LOGIN, Site, login, open_site
 from tests.cli.test_commands import commands
 from tests.client.test_incoming import record
+from trimq.admin.accounts import AccountChange, rights_of
+from trimq.admin.session import ChangeFailed
 from trimq.cli import main
 from trimq.client.model import Timed
-from trimq.errors import Denied, TrimqError
+from trimq.errors import BrokerError, Denied, TrimqError
 from trimq.message.record import renumbered
+from trimq.wire.codes import ResponseCode
 
 OFFLINE = {
     "certs": "writes local files",
@@ -290,6 +293,25 @@ async def test_an_account_is_disabled_wherever_possible_but_gets_no_secret_that_
         ]
 
 
+WITHOUT_ARGUMENTS = (
+    "list_topics topic_totals list_groups group_summaries all_lags producers transactions dead_letter_queues clean_up"
+    " accounts audit"
+)
+OF_A_TOPIC = (
+    "topic_info topic_queues topic_readers topic_rate describe_topic browse put_topic update_topic purge_topic"
+    " delete_topic"
+)
+OF_A_GROUP = (
+    "group_info group_settings group_members producer_members browse_dead_letters dead_letter_reasons update_group"
+    " delete_group"
+)
+OF_AN_ACCOUNT = "account enable_account rotate_secret finish_rotation delete_account"
+OF_A_REPLICA = "replica_status replica_stats replica_config replica_terms replication remove_replica_group"
+OF_A_NODE = "transfer_leader promote_learner remove_replica promote_master trust_log"
+NAME_SERVER_CALLS = {"cluster", "route", "topics", "replicas", "namesrv_config", "set_writable"}
+ERRORS_IN_THE_RESULT = {"invoke", "diagnose", "replica_groups", "nodes"}
+
+
 def admin_calls(admin: trimq.Admin, message: trimq.Received) -> dict[str, Callable[[], Awaitable[object]]]:
     """Every method of `mq.admin` that sends a request to brokers."""
 
@@ -298,6 +320,7 @@ def admin_calls(admin: trimq.Admin, message: trimq.Received) -> dict[str, Callab
             return [letter async for letter in letters.read()]
 
     now = message.stored_at + timedelta(seconds=1)
+    rights, leader = rights_of(send=["T"]), "broker-a"
     timed = Timed(message.id, "T", "broker-a", 0, now, (), None, now, 1, 0, "handle")
     return {
         "lag": partial(admin.lag, "g"),
@@ -326,6 +349,29 @@ def admin_calls(admin: trimq.Admin, message: trimq.Received) -> dict[str, Callab
         "create_topic": partial(admin.create_topic, "N"),
         "retry_policy": partial(admin.retry_policy, "g"),
         "set_retry_policy": partial(admin.set_retry_policy, "g", trimq.RetryPolicy(max_attempts=3)),
+        **{name: getattr(admin, name) for name in WITHOUT_ARGUMENTS.split()},
+        **{name: partial(getattr(admin, name), "T") for name in OF_A_TOPIC.split()},
+        **{name: partial(getattr(admin, name), "g") for name in OF_A_GROUP.split()},
+        **{name: partial(getattr(admin, name), "root") for name in OF_AN_ACCOUNT.split()},
+        **{name: partial(getattr(admin, name), leader) for name in OF_A_REPLICA.split()},
+        **{name: partial(getattr(admin, name), "broker-a", "n1") for name in OF_A_NODE.split()},
+        "set_retention": partial(admin.set_retention, "T", age="2d"),
+        "preview_reset": partial(admin.preview_reset, "g", "T", trimq.Start.FIRST),
+        "message_at": partial(admin.message_at, message.queue, 0),
+        "queue_index": partial(admin.queue_index, message.queue, 0),
+        "set_schedule": partial(admin.set_schedule, trimq.Message(topic="T", body=b"x"), "s", "0 0 * * *"),
+        "set_broker_config": partial(admin.set_broker_config, "fileReservedTime", "48"),
+        "set_strategy": partial(admin.set_strategy, "broker-a", "sync"),
+        "create_replica_group": partial(admin.create_replica_group, "broker-c", [leader]),
+        "add_replica": partial(admin.add_replica, "broker-a", leader),
+        "create_account": partial(admin.create_account, "new"),
+        "grant": partial(admin.grant, "idle", rights),
+        "revoke": partial(admin.revoke, "idle", rights),
+        "delete_rule": partial(admin.delete_rule, "idle", "Topic:T"),
+        "check_access": partial(admin.check_access, "root", "send", "T"),
+        "plan_accounts": partial(admin.plan_accounts, {"new": (False, rights)}),
+        "change_account": partial(admin.change_account, AccountChange("broker-a", "new", "create"), "secret-of-new"),
+        "import_accounts": partial(admin.import_accounts, [{"accessKey": "new", "admin": "false"}]),
     }
 
 
@@ -343,13 +389,11 @@ async def test_no_admin_call_swallows_an_error(
             await site.lose_group()
         async with site.connect(login("idle" if obstacle == "no rights" else "root")) as mq:
             calls = admin_calls(mq.admin, message)
-            public = {name for name in vars(trimq.Admin) if not name.startswith("_")}
-            assert public - calls.keys() == {"cluster", "route", "topics", "invoke"}, (
-                "name server lookups, raw requests"
-            )
+            public = {name for name in dir(trimq.Admin) if not name.startswith("_")}
+            assert public - calls.keys() == NAME_SERVER_CALLS | ERRORS_IN_THE_RESULT
             if obstacle == "group down":
                 assert [group.name for group in (await mq.admin.cluster()).missing] == ["broker-a"]
-                del calls["cuts"], calls["create_topic"]  # their results name the groups that they cover
+                del calls["cuts"], calls["create_topic"], calls["set_schedule"]  # results name their groups
             outcomes = {name: await _outcome(call) for name, call in calls.items()}
         expected = Denied if obstacle == "no rights" else TrimqError
         assert {name: outcome for name, outcome in outcomes.items() if not isinstance(outcome, expected)} == {}
@@ -358,5 +402,9 @@ async def test_no_admin_call_swallows_an_error(
 async def _outcome(call: Callable[[], Awaitable[object]]) -> object:
     try:
         return await call()
+    except ChangeFailed as error:
+        return error.cause
+    except BrokerError as error:  # from a request to one replica
+        return Denied(error.remark) if error.code == ResponseCode.NO_PERMISSION else error
     except TrimqError as error:
         return error

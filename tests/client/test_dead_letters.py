@@ -12,8 +12,8 @@ from click.testing import CliRunner
 import trimq
 from tests.client.test_with_broker import BACKENDS, Names, run
 from trimq import blocking
+from trimq.admin.dead_letters import Buried
 from trimq.cli.admin import command
-from trimq.client.dead_letters import Buried
 
 
 async def bury(mq: trimq.Client, topic: str, group: str, count: int, *, attempts: int = 3) -> list[str]:

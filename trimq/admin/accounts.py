@@ -1,18 +1,38 @@
-"""Admin requests about accounts: generate secrets, and read and change an account's rights at one leader."""
+"""Accounts and their rights. Each replica group keeps its own copy, so a change goes to all of them."""
 
 from __future__ import annotations
 
 import random
 import string
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, Literal
 
-if TYPE_CHECKING:
-    from trimq.admin.session import Session
-    from trimq.wire.body.account import AclInfo, PolicyEntry
+from msgspec.structs import replace
 
-__all__ = ["RIGHTS", "Rights", "acl_of", "allowed_actions", "change_rights", "new_secret", "rights_of"]
+from trimq.admin.base import AdminBase
+from trimq.admin.session import ChangeFailed, Outcome, Session, leaders
+from trimq.errors import BadRequest, TrimqError
+from trimq.wire.body.account import AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo
+from trimq.wire.body.base import decode_body
+from trimq.wire.codes import RequestCode
 
+__all__ = [
+    "RIGHTS",
+    "Access",
+    "Account",
+    "AccountAdmin",
+    "AccountChange",
+    "AuditEntry",
+    "Rights",
+    "Rule",
+    "Secret",
+    "change_rights",
+    "new_secret",
+    "rights_of",
+    "rights_text",
+]
 
 SECRET_LENGTH: Final = 32
 RIGHTS: Final = {
@@ -26,7 +46,324 @@ Rights = list[tuple[str, str]]
 """Resource and action."""
 
 
-def rights_of(send: Sequence[str], read: Sequence[str], use: Sequence[str], look: bool) -> Rights:
+@dataclass(frozen=True, slots=True, order=True)
+class Rule:
+    """Allows or denies actions on a resource, such as `Pub` on `Topic:orders`."""
+
+    resource: str
+    actions: tuple[str, ...]
+    allow: bool
+    sources: tuple[str, ...]
+    """The client addresses that it applies to; empty for all."""
+    default: bool
+    """It applies only where no other rule does."""
+
+    def __str__(self) -> str:
+        sources = f" from {','.join(self.sources)}" if self.sources else ""
+        denial, fallback = "" if self.allow else "not ", " (else)" if self.default else ""
+        return f"{denial}{'|'.join(self.actions)} {self.resource}{sources}{fallback}"
+
+
+@dataclass(frozen=True, slots=True)
+class Secret:
+    """The age of a valid secret."""
+
+    since_ms: int
+    unused_ms: int
+    """For an older secret, the time since its last use; -1 if the current leader has seen none."""
+
+
+@dataclass(frozen=True, slots=True)
+class Account:
+    """An account, as the first replica group that has it reports it, with the rules of all."""
+
+    name: str
+    admin: bool
+    enabled: bool
+    secrets: Sequence[Secret]
+    """The newest first. Empty from Apache's brokers, which do not report them."""
+    rules: Sequence[Rule]
+    brokers: Sequence[str]
+    missing: Sequence[str]
+    """The replica groups that do not have it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """One replica group's decision, and the rule behind it."""
+
+    broker: str
+    allowed: bool
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class AuditEntry:
+    """An administrative change in one replica group."""
+
+    at_ms: int
+    account: str
+    address: str
+    broker: str
+    what: str
+
+
+@dataclass(frozen=True, slots=True)
+class AccountChange:
+    """One step of `Admin.plan_accounts`."""
+
+    broker: str
+    name: str
+    action: Literal["create", "set admin", "grant", "revoke"]
+    admin: bool = False
+    rights: Sequence[tuple[str, str]] = ()
+
+
+class AccountAdmin(AdminBase):
+    """The calls of `Admin` for accounts."""
+
+    async def accounts(self, *, broker: str | None = None) -> list[Account]:
+        """All accounts, by name; with `broker`, as that replica group has them."""
+
+        async def read(target: str) -> tuple[list[UserInfo], list[AclInfo]]:
+            users = await self.session.request(target, RequestCode.AUTH_LIST_USER)
+            acls = await self.session.request(target, RequestCode.AUTH_LIST_ACL)
+            return decode_body(users.body or b"[]", list[UserInfo]), decode_body(acls.body or b"[]", list[AclInfo])
+
+        found = await self.session.read_each(read, await leaders(self.session, None, broker) if broker else None)
+        copies: dict[str, dict[str, UserInfo]] = {}
+        rules: dict[str | None, list[Rule]] = {}
+        for group, (users, acls) in found.items():
+            for user in users:
+                copies.setdefault(user.username or "", {})[group] = user
+            for acl in acls:
+                rules.setdefault(acl.subject, []).extend(_rules(acl))
+        return [_account(each, rules.get(f"User:{name}", ()), found) for name, each in sorted(copies.items())]
+
+    async def account(self, name: str, *, broker: str | None = None) -> Account | None:
+        """One account; None if it does not exist."""
+
+        async def read(target: str) -> tuple[UserInfo | None, AclInfo | None]:
+            user = await _user_at(self.session, target, name)
+            return user, await acl_of(self.session, target, name) if user else None
+
+        found = await self.session.read_each(read, await leaders(self.session, None, broker) if broker else None)
+        copies = {group: user for group, (user, _) in found.items() if user is not None}
+        rules = [rule for _, acl in found.values() if acl is not None for rule in _rules(acl)]
+        return _account(copies, rules, found) if copies else None
+
+    async def create_account(
+        self,
+        name: str,
+        *,
+        rights: Rights | None = None,
+        admin: bool = False,
+        secret: str | None = None,
+        broker: str | None = None,
+        log_in: bool = True,
+    ) -> str:
+        """Create an account and return its secret. The first must be an admin, and turns authentication on.
+
+        A client without a login then continues as that admin, unless `log_in` is false.
+        """
+        secret = secret or new_secret()
+
+        async def create(target: str) -> None:
+            await self._create(target, name, secret, admin=admin, log_in=log_in)
+            if rights:
+                await change_rights(self.session, target, name, rights)
+
+        await self._in_turn(create, broker=broker, new_secret=True)
+        return secret
+
+    async def _create(self, target: str, name: str, secret: str, *, admin: bool, log_in: bool = True) -> None:
+        user = UserInfo(username=name, password=secret, userType="Super" if admin else "Normal")
+        await self.session.request(target, RequestCode.AUTH_CREATE_USER, {"username": name}, user.to_json())
+        if admin and log_in and not self.session.logged_in:
+            self.session.log_in(name, secret)
+
+    async def delete_account(self, name: str) -> list[Outcome]:
+        """Delete an account with its rights."""
+        return await self._in_turn(
+            lambda to: self.session.request(to, RequestCode.AUTH_DELETE_USER, {"username": name})
+        )
+
+    async def grant(self, name: str, rights: Rights) -> list[Outcome]:
+        """Give an account rights; `rights_of` builds them."""
+        return await self._in_turn(partial(change_rights, self.session, name=name, rights=_some(rights)))
+
+    async def revoke(self, name: str, rights: Rights) -> list[Outcome]:
+        """Take rights away. What another pattern allows stays allowed."""
+        return await self._in_turn(partial(change_rights, self.session, name=name, rights=_some(rights), take=True))
+
+    async def delete_rule(self, name: str, resource: str, *, default: bool = False) -> list[Outcome]:
+        """Delete an account's rules for a resource, whether they allow or deny."""
+        ext = {"subject": f"User:{name}", "resource": resource, "policyType": "Default" if default else "Custom"}
+        return await self._in_turn(lambda target: self.session.request(target, RequestCode.AUTH_DELETE_ACL, ext))
+
+    async def enable_account(self, name: str, enabled: bool = True) -> list[Outcome]:
+        """Admit an account, or refuse it, on open connections too."""
+        user = UserInfo(username=name, userStatus="enable" if enabled else "disable")
+        return await self._in_turn(partial(self._update, user))
+
+    async def rotate_secret(self, name: str, secret: str | None = None) -> str:
+        """Give an account a second secret and return it. The older one is valid until `finish_rotation`."""
+        secret = secret or new_secret()
+        await self._in_turn(
+            partial(self._update, UserInfo(username=name, password=secret, rotate=True)), new_secret=True
+        )
+        return secret
+
+    async def finish_rotation(self, name: str, *, force: bool = False) -> list[Outcome]:
+        """Invalidate the older secret. Without `force`, brokers refuse if it was used within the last hour."""
+        return await self._in_turn(partial(self._update, UserInfo(username=name, finish=True, force=force)))
+
+    async def _update(self, user: UserInfo, target: str) -> None:
+        ext = {"username": user.username or ""}
+        await self.session.request(target, RequestCode.AUTH_UPDATE_USER, ext, user.to_json())
+
+    async def check_access(self, name: str, action: str, resource: str = "*", *, address: str = "") -> list[Access]:
+        """Whether an account may `send`, `read`, `use` or `look`, from `address` or from this machine."""
+        if action not in RIGHTS:
+            raise BadRequest(f"there is no right {action!r}", advice=f"there are {', '.join(RIGHTS)}")
+        kind, verb = RIGHTS[action]
+        ext = {"subject": f"User:{name}", "action": verb, "resource": f"{kind}:{resource}", "address": address}
+        found = await self.session.read_each(lambda target: self.session.request(target, RequestCode.AUTH_GET_ACL, ext))
+        return [
+            Access(group, each.ext.get("allowed") == "true", each.ext.get("why", "there is no such account"))
+            for group, each in found.items()
+        ]
+
+    async def audit(self, account: str = "") -> list[AuditEntry]:
+        """Recent administrative changes, by anyone or by one account; the newest first."""
+        ext = {"account": account} if account else {}
+        found = await self.session.read_each(lambda target: self.session.request(target, RequestCode.LIST_AUDIT, ext))
+        entries = [
+            AuditEntry(line.atMs, line.account, line.address, group, line.what)
+            for group, response in found.items()
+            for line in decode_body(response.body, list[AuditLine])
+        ]
+        return sorted(entries, key=lambda each: -each.at_ms)
+
+    async def plan_accounts(self, wanted: Mapping[str, tuple[bool, Rights]]) -> list[AccountChange]:
+        """The steps that give these accounts exactly this admin flag and these rights; see `change_account`."""
+        steps = []
+        for group, address in (await self.session.leaders()).items():
+            target = self.session.target(group, address)
+            for name, (admin, rights) in sorted(wanted.items(), key=lambda item: not item[1][0]):
+                user = await _user_at(self.session, target, name)
+                if user is None or (user.userType == "Super") != admin:
+                    steps.append(AccountChange(group, name, "set admin" if user else "create", admin))
+                allowed = allowed_actions(await acl_of(self.session, target, name)) if user else {}
+                present = {(resource, action) for resource, actions in allowed.items() for action in actions}
+                if missing := [right for right in rights if right not in present]:
+                    steps.append(AccountChange(group, name, "grant", rights=missing))
+                if surplus := sorted(present - set(rights)):
+                    steps.append(AccountChange(group, name, "revoke", rights=surplus))
+        return steps
+
+    async def change_account(self, step: AccountChange, secret: str) -> None:
+        """Apply one step of a plan. `secret` is for an account that it creates: the same in every replica group."""
+        if step.action == "create":
+            await self._create(step.broker, step.name, secret, admin=step.admin)
+        elif step.action == "set admin":
+            await self._update(UserInfo(username=step.name, userType="Super" if step.admin else "Normal"), step.broker)
+        else:
+            await change_rights(self.session, step.broker, step.name, list(step.rights), take=step.action == "revoke")
+
+    async def import_accounts(self, accounts: Sequence[Mapping[str, str]]) -> list[str]:
+        """Create or replace accounts from `trimq.plain_acl.read_accounts`. Returns the names of all others."""
+        session, code = self.session, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG
+        ordered = sorted(accounts, key=lambda each: each["admin"] != "true")  # the first account must be an admin
+        own = session.credentials.user if session.credentials else None
+        others: set[str] = set()
+
+        async def put(target: str) -> None:
+            users = decode_body((await session.request(target, RequestCode.AUTH_LIST_USER)).body, list[UserInfo])
+            others.update({user.username or "" for user in users} - {each["accessKey"] for each in accounts})
+            if users:  # the account that signs comes last, since the file may change its secret or take its rights
+                for each in sorted(ordered, key=lambda each: each["accessKey"] == own):
+                    await session.request(target, code, each)
+                return
+            admin, *rest = ordered
+            await session.request(target, code, admin)
+            if not session.logged_in:
+                session.log_in(admin["accessKey"], admin["secretKey"])
+            async with session.as_account(admin["accessKey"], admin["secretKey"]) as as_admin:
+                for each in rest:  # this replica group knows no other account yet
+                    await as_admin.request(target, code, each)
+
+        if accounts:
+            await self._in_turn(put)
+        return sorted(others)
+
+    async def _in_turn(
+        self, change: Callable[[str], Awaitable[object]], *, broker: str | None = None, new_secret: bool = False
+    ) -> list[Outcome]:
+        """Change one replica group after the other, and stop at the first that fails.
+
+        Those without a leader come last, so that an outage does not keep an account alive in the others; but first
+        with a `new_secret`, which the caller gets only on success.
+        """
+        targets = await (leaders(self.session, None, broker) if broker else self.session.leaders())
+        order = sorted(targets, key=lambda name: (targets[name] == name) != new_secret)
+        outcomes: list[Outcome] = []
+        for name in order:
+            try:
+                await change(self.session.target(name, targets[name]))
+            except TrimqError as error:
+                outcomes += [Outcome(each, targets[each], error=error) for each in order[len(outcomes) :]]
+                raise ChangeFailed(outcomes) from error
+            outcomes.append(Outcome(name, targets[name]))
+        return outcomes
+
+
+def _some(rights: Rights) -> Rights:
+    if not rights:
+        raise BadRequest("no right is named", advice="name a topic or a consumer group")
+    return rights
+
+
+async def _user_at(session: Session, leader: str, name: str) -> UserInfo | None:
+    response = await session.request(leader, RequestCode.AUTH_GET_USER, {"username": name})
+    return UserInfo.from_json(response.body) if response.body else None
+
+
+def _rules(acl: AclInfo) -> list[Rule]:
+    return [
+        Rule(
+            entry.resource,
+            tuple(entry.actions or ()),
+            entry.decision == "Allow",
+            tuple(entry.sourceIps or ()),
+            policy.policyType == "Default",
+        )
+        for policy in acl.policies or ()
+        for entry in policy.entries or ()
+    ]
+
+
+def _account(copies: Mapping[str, UserInfo], rules: Iterable[Rule], groups: Iterable[str]) -> Account:
+    user = next(iter(copies.values()))
+    return Account(
+        user.username or "",
+        user.userType == "Super",
+        user.userStatus != "disable",
+        [Secret(each.sinceMs, each.unusedMs) for each in user.secrets or ()],
+        list(dict.fromkeys(rules)),
+        list(copies),
+        [group for group in groups if group not in copies],
+    )
+
+
+def rights_text(rights: Iterable[tuple[str, str]]) -> str:
+    return ", ".join(f"{action} {resource}" for resource, action in rights)
+
+
+def rights_of(
+    send: Sequence[str] = (), read: Sequence[str] = (), use: Sequence[str] = (), look: bool = False
+) -> Rights:
+    """Rights to send to and read topics, to consume as groups, and to see the cluster's state. Names may end in `*`."""
     named = {"send": send, "read": read, "use": use, "look": ("*",) if look else ()}
     return [(f"{RIGHTS[word][0]}:{name}", RIGHTS[word][1]) for word, names in named.items() for name in names]
 
@@ -37,9 +374,6 @@ def new_secret() -> str:
 
 async def change_rights(session: Session, leader: str, name: str, rights: Rights, *, take: bool = False) -> None:
     """Add actions to the policies of an account, or take them away."""
-    from trimq.wire.body.account import AclInfo, PolicyEntry, PolicyInfo
-    from trimq.wire.codes import RequestCode
-
     subject = {"subject": f"User:{name}"}
     before = await acl_of(session, leader, name)
     known = allowed_actions(before)
@@ -59,8 +393,6 @@ async def change_rights(session: Session, leader: str, name: str, rights: Rights
 
 def _restrictions(acl: AclInfo | None, resource: str, lifted: set[str]) -> list[PolicyEntry]:
     """The policies that deny actions on a resource, without the `lifted` actions."""
-    from msgspec.structs import replace
-
     found = []
     for policy in acl.policies or () if acl is not None else ():
         for entry in policy.entries or ():
@@ -74,9 +406,6 @@ def _restrictions(acl: AclInfo | None, resource: str, lifted: set[str]) -> list[
 
 
 async def acl_of(session: Session, leader: str, name: str) -> AclInfo | None:
-    from trimq.wire.body.account import AclInfo
-    from trimq.wire.codes import RequestCode
-
     response = await session.request(leader, RequestCode.AUTH_GET_ACL, {"subject": f"User:{name}"})
     return AclInfo.from_json(response.body) if response.body else None
 

@@ -8,13 +8,14 @@ from functools import partial
 from typing import Literal
 
 from trimq.admin.session import Session, in_parallel
-from trimq.errors import BrokerError, TrimqError, first_cause
+from trimq.admin.topics import topic_table
+from trimq.errors import BrokerError
 from trimq.remoting.catalog import merge_catalog, read_catalog
 from trimq.remoting.system import SystemClock
 from trimq.wire.body.catalog import ACCOUNT, CONSUMER_GROUP, SUBSCRIPTION, TOPIC, CatalogEntry, combine, topic_kind
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.body.topic_config import TopicConfigTable
-from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
 
 __all__ = [
@@ -54,13 +55,8 @@ async def read_catalogs(session: Session, leaders: Mapping[str, str], *, account
                 return []  # it is locked until it gets them
             raise
 
-    try:
-        catalogs = await in_parallel(leaders.values(), read)
-    except* TrimqError as errors:
-        failure = first_cause(errors)
-    else:
-        return {group: entries for group, entries in zip(leaders, catalogs, strict=True) if entries is not None}
-    raise failure
+    catalogs = await in_parallel(leaders.values(), read)
+    return {group: entries for group, entries in zip(leaders, catalogs, strict=True) if entries is not None}
 
 
 async def copy_catalog(
@@ -163,5 +159,4 @@ def kind_conflicts(topics: Mapping[str, TopicConfigTable]) -> dict[str, dict[str
 
 
 async def topic_tables(session: Session, leaders: Mapping[str, str]) -> dict[str, TopicConfigTable]:
-    responses = await in_parallel(leaders.values(), lambda at: session.request(at, RequestCode.GET_ALL_TOPIC_CONFIG))
-    return {group: TopicConfigTable.from_json(each.body) for group, each in zip(leaders, responses, strict=True)}
+    return await session.read_each(partial(topic_table, session), leaders)

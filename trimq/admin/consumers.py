@@ -1,42 +1,85 @@
-"""Admin requests about consumer groups: their members, settings, lag and throughput, summed over brokers."""
+"""Consumer groups: their settings, members, lag and offsets."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections import ChainMap
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 from typing import Any
 
-from trimq.admin.session import Session, in_parallel
+from msgspec import to_builtins
+from msgspec.structs import replace
+
+from trimq.admin.base import AdminBase
+from trimq.admin.session import Changes, Outcome, Session, in_parallel, leaders, optional, strict
 from trimq.admin.times import utc
-from trimq.admin.topics import known_route, readers_of
+from trimq.admin.topics import counted, delete_at, known_route, readers_of
+from trimq.client.connection import refusal
+from trimq.client.model import Position, Queue, Start, to_ms
+from trimq.client.requests import ANONYMOUS, BrokerApi
+from trimq.client.retries import get_policy, set_policy
+from trimq.errors import BadRequest, BrokerError, NoRoute
+from trimq.message.imports import REDRIVE_PREFIX
 from trimq.message.names import (
+    MAX_GROUP_BYTES,
+    check_group,
+    dlq_topic,
     group_of_retry,
+    is_derived,
+    is_system_group,
     retry_topic,
 )
+from trimq.message.retry import RetryPolicy
 from trimq.remoting.progress import complete_progress
-from trimq.wire.body.base import Body, decode_body
-from trimq.wire.body.consumer_group import SubscriptionGroupTable
-from trimq.wire.body.stats import BrokerStatsData, ConsumerConnection, ConsumeStats
+from trimq.wire.body.base import Body, convert_body, decode_body, encode_body
+from trimq.wire.body.consumer_group import SubscriptionGroupConfig
+from trimq.wire.body.heartbeat import MQ
+from trimq.wire.body.running import ConsumerRunningInfo, read_consumer_table, read_reset_body
+from trimq.wire.body.stats import (
+    ConsumerConnection,
+    ConsumeStats,
+    ProducerConnection,
+    ProducerTableInfo,
+    read_consume_stats_list,
+)
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.admin import ConsumerConnectionHeader, ConsumeStatsHeader, StatsDataHeader
+from trimq.wire.headers.admin import CloneOffsetHeader, ConsumerConnectionHeader, ConsumeStatsHeader
+from trimq.wire.headers.offset import ConsumerStatusHeader, ResetOffsetHeader
 
 __all__ = [
+    "GroupAdmin",
+    "GroupInfo",
+    "Lag",
     "LagRow",
+    "Member",
+    "Members",
+    "OffsetChange",
+    "ProducerClient",
+    "QueueLag",
     "Summary",
     "Traffic",
+    "all_progress_at",
     "completed",
     "connected",
     "counted",
+    "group_table",
     "groups_by_broker",
+    "is_internal_group",
     "lags_of",
     "progress_at",
+    "put_group",
+    "redrive_group",
+    "running_info_at",
     "settings_at",
     "summaries",
     "traffic",
     "whole_progress",
 ]
 
+Settings = Mapping[str, Any]  # Any: what JSON holds
+"""A consumer group's configuration under RocketMQ's names, including keys that only a newer broker knows."""
 
 _UNKNOWN = (
     ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
@@ -44,6 +87,120 @@ _UNKNOWN = (
     ResponseCode.CONSUMER_NOT_ONLINE,
 )
 """A broker that does not know the consumer group, or nothing of it, answers one of these."""
+
+
+@dataclass(frozen=True, slots=True)
+class QueueLag:
+    """How far a consumer group is in one queue."""
+
+    queue: Queue
+    end_offset: int
+    """One past the newest message."""
+    consumer_offset: int
+    behind_since_ms: int
+    """Store time of the last consumed message, milliseconds; 0 when the broker does not say."""
+    pending: int | None = None
+    """The broker's count of `messages`; None from brokers that report only offsets."""
+    origin: str = ""
+    """For a pop retry topic, the topic whose retries it holds."""
+
+    @property
+    def messages(self) -> int:
+        """Messages that the group has yet to process: without those that its filter drops or that it has popped and
+        acknowledged, and with the retries that wait."""
+        return max(0, self.end_offset - self.consumer_offset) if self.pending is None else self.pending
+
+
+@dataclass(frozen=True, slots=True)
+class Lag:
+    """How far a consumer group is, queue by queue, sorted."""
+
+    group: str
+    queues: Sequence[QueueLag]
+
+    @property
+    def messages(self) -> int:
+        """Messages not consumed yet, all queues together."""
+        return sum(queue.messages for queue in self.queues)
+
+    @property
+    def topics(self) -> list[str]:
+        """The topics that the group reads, without its retry topics."""
+        return sorted({each.queue.topic for each in self.queues if not is_derived(each.queue.topic)})
+
+    @property
+    def retries(self) -> int:
+        """The part of `messages` that waits in retry topics."""
+        return sum(each.messages for each in self.queues if is_derived(each.queue.topic))
+
+    @property
+    def oldest_ms(self) -> int:
+        """The earliest `behind_since_ms` of a queue that lags; 0 if none lags or it is unknown."""
+        return min((each.behind_since_ms for each in self.queues if each.messages and each.behind_since_ms), default=0)
+
+
+@dataclass(frozen=True, slots=True)
+class GroupInfo:
+    """A consumer group's main settings. `Admin.group_settings` has all, for each replica group."""
+
+    name: str
+    enabled: bool
+    max_retries: int
+    """-1 for no limit."""
+    ordered: bool
+    broadcast: bool
+    """Whether its members may consume in broadcast mode."""
+    brokers: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Member:
+    """A connected consumer or producer."""
+
+    client_id: str
+    address: str
+    language: str
+    version: int
+    broker: str
+    """One of the replica groups that it is connected to."""
+
+
+@dataclass(frozen=True, slots=True)
+class Members:
+    """The connected members of a consumer group. The texts are RocketMQ's, and empty if there is no member."""
+
+    members: Sequence[Member]
+    model: str
+    """`CLUSTERING` or `BROADCASTING`."""
+    type: str
+    start: str
+    subscriptions: Mapping[str, str]
+    """Topic → filter expression."""
+    warnings: Sequence[str]
+    """What silently loses messages: members that subscribe differently, client ids used twice."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class ProducerClient:
+    """A connected member of a producer group."""
+
+    group: str
+    client_id: str
+    host: str
+    language: str
+    last_ms: int
+    """Its last heartbeat."""
+
+
+@dataclass(frozen=True, slots=True)
+class OffsetChange:
+    """What a reset would do to one queue."""
+
+    queue: Queue
+    current: int | None
+    new: int
+    moves: int
+    """Messages that would be skipped; if negative, delivered again."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -75,6 +232,327 @@ class Summary:
     """What silently loses messages: members that subscribe differently, client ids used twice."""
 
 
+class GroupAdmin(AdminBase):
+    """The calls of `Admin` for consumer groups and connected clients."""
+
+    async def list_groups(self, *, system: bool = False) -> list[GroupInfo]:
+        """All consumer groups, by name. `system` adds those of RocketMQ's and trimq's tools."""
+        found: dict[str, dict[str, Settings]] = {}
+        for broker, table in (await self.session.read_each(partial(group_table, self.session))).items():
+            for name, settings in table.items():
+                found.setdefault(name, {})[broker] = settings
+        names = [name for name in sorted(found) if system or not is_internal_group(name)]
+        return await self._visible([_info(name, found[name]) for name in names], "consumer group")
+
+    async def group_info(self, name: str) -> GroupInfo:
+        """One consumer group's main settings. Raises `NoRoute` if it does not exist."""
+        return _info(name, await self.group_settings(name))
+
+    async def group_settings(self, name: str) -> dict[str, Settings]:
+        """A consumer group's whole configuration in each replica group that knows it. Raises `NoRoute` if none does."""
+        return await self._copies(name, await self.session.leaders())
+
+    async def _copies(self, name: str, at: Mapping[str, str]) -> dict[str, Settings]:
+        found = await self.session.read_each(partial(settings_at, self.session, name), at)
+        if any(found.values()):
+            return {broker: settings for broker, settings in found.items() if settings}
+        if silent := ", ".join(sorted(at.keys() - found.keys())):
+            raise NoRoute(f"whether {name} exists is unknown: {silent} does not respond")
+        await self.session.read_each(partial(progress_at, self.session, name, ""), at)  # raises if it is merely hidden
+        raise NoRoute(f"consumer group {name} is not known", advice="check its name; its first consumer creates it")
+
+    async def group_summaries(self, topic: str | None = None) -> list[Summary]:
+        """Each consumer group's members and lag; with a topic, its lag in that topic."""
+        found = [each for each in await summaries(self.session, topic) if not each.group.startswith(REDRIVE_PREFIX)]
+        return await self._visible(found, "consumer group")
+
+    async def update_group(
+        self,
+        name: str,
+        *,
+        enabled: bool | None = None,
+        max_retries: int | None = None,
+        ordered: bool | None = None,
+        broadcast: bool | None = None,
+        settings: Settings | None = None,
+        create: bool = True,
+        cluster: str | None = None,
+        broker: str | None = None,
+    ) -> list[Outcome]:
+        """Change the given settings of a consumer group, creating it unless `create` is false.
+
+        `settings` are further ones, under the names that `group_settings` returns.
+        """
+        check_group(name)
+        if max_retries is not None and max_retries < -1:
+            raise BadRequest(f"max_retries={max_retries}: 0 or more are needed, or -1 for no limit")
+        named = {
+            "consumeEnable": enabled,
+            "retryMaxTimes": max_retries,
+            "consumeMessageOrderly": ordered,
+            "consumeBroadcastEnable": broadcast,
+        }
+        wanted = {**(settings or {}), **{key: value for key, value in named.items() if value is not None}}
+
+        async def update(target: str) -> Changes:
+            before = await settings_at(self.session, name, target)
+            config = {**(before or to_builtins(SubscriptionGroupConfig(groupName=name))), **wanted}
+            await put_group(self.session, target, config)
+            return {key: (before.get(key), now) for key, now in wanted.items() if before.get(key) != now}
+
+        targets = await leaders(self.session, cluster, broker)
+        if not create:
+            await self._copies(name, targets)
+        return await self.session.apply(update, targets)
+
+    async def delete_group(
+        self, name: str, *, offsets: bool = True, cluster: str | None = None, broker: str | None = None
+    ) -> list[Outcome]:
+        """Delete a consumer group with its retries and dead letters. Raises `NoRoute` if it does not exist.
+
+        With `offsets=False`, a new group of the same name resumes where this one stopped.
+        """
+        targets = await leaders(self.session, cluster, broker)
+        with strict():
+            knowing = await self._copies(name, targets)
+
+        async def delete(target: str) -> None:
+            doomed = {name: offsets}
+            if await settings_at(self.session, redrive_group(name), target):
+                doomed[redrive_group(name)] = True
+            for group, clean in doomed.items():
+                flags = dict.fromkeys(("cleanOffset", "removeOffset"), str(clean).lower())  # RocketMQ 5, and 4
+                await self.session.request(target, RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": group, **flags})
+                await delete_at(self.session, retry_topic(group), target)
+            await delete_at(self.session, dlq_topic(name), target)
+
+        return await self.session.apply(delete, {group: targets[group] for group in knowing})
+
+    async def lag(self, group: str, topic: str = "") -> Lag:
+        """A consumer group's position in every queue of its topics, or of one, and of their retry topics."""
+        at = await self._routed.leaders(topic=topic)
+        parts = await self._routed.read_each(partial(progress_at, self._routed, group, topic), at)
+        return await self._lag(self._routed, group, parts, at)
+
+    async def all_lags(self) -> dict[str, Lag]:
+        """The lag of every consumer group that has any progress, with one request per replica group."""
+        at = await self.session.leaders()
+        listed = await self.session.read_each(partial(all_progress_at, self.session), at)
+
+        async def one(group: str) -> Lag:
+            tables = {name: [each.offsetTable for each in stats.get(group, ())] for name, stats in listed.items()}
+            parts = {name: ConsumeStats(offsetTable=dict(ChainMap(*each))) for name, each in tables.items()}
+            return await self._lag(self.session, group, parts, at)
+
+        groups = sorted({group for stats in listed.values() for group in stats})
+        return dict(zip(groups, await in_parallel(groups, one), strict=True))
+
+    async def _lag(
+        self, session: Session, group: str, parts: Mapping[str, ConsumeStats | None], at: Mapping[str, str]
+    ) -> Lag:
+        stats = [part for part in parts.values() if part is not None]
+        with optional(group):
+            stats = await completed(session, group, {session.target(name, at[name]): it for name, it in parts.items()})
+        queues = [
+            QueueLag(
+                _queue(mq),
+                each.brokerOffset,
+                each.consumerOffset,
+                each.lastTimestamp,
+                each.pending if isinstance(each.pending, int) else None,
+                each.origin or "",
+            )
+            for part in stats
+            for mq, each in part.offsetTable.items()
+            if not (mq.topic == retry_topic(group) and each.brokerOffset == each.lag == 0)
+        ]
+        return Lag(group, sorted(queues, key=lambda lag: lag.queue))
+
+    async def group_members(self, group: str, *, broker: str | None = None) -> Members:
+        """The members of a consumer group that are connected, to any replica group or to one."""
+        at = await (leaders(self.session, None, broker) if broker else self.session.leaders())
+        found = await self.session.read_each(partial(connected, self.session, group), at)
+        reports = {name: each[0] for name, each in found.items() if each is not None}
+        if not reports:
+            return Members([], "", "", "", {}, [])
+        first = next(iter(reports.values()))
+        return Members(
+            _members(reports),
+            first.messageModel,
+            first.consumeType,
+            first.consumeFromWhere,
+            {topic: it.subString for each in reports.values() for topic, it in sorted(each.subscriptionTable.items())},
+            _warnings(each[1] for each in found.values() if each is not None),
+        )
+
+    async def running_info(self, group: str, client_id: str, *, stacks: bool = False) -> ConsumerRunningInfo:
+        """A member's own report of its queues and rates; with `stacks`, also of what its threads are doing."""
+        last = NoRoute("no broker is known", advice="check the name server's address")
+        for name in await self._running_groups():
+            try:
+                return await running_info_at(self._routed, group, client_id, name, stacks=stacks)
+            except BrokerError as error:
+                last = NoRoute(error.remark, advice="check the client id")
+        raise last
+
+    async def producers(self, *, cluster: str | None = None, broker: str | None = None) -> list[ProducerClient]:
+        """The connected members of all producer groups."""
+
+        async def read(target: str) -> ProducerTableInfo:
+            response = await self.session.request(target, RequestCode.GET_ALL_PRODUCER_INFO)
+            return ProducerTableInfo.from_json(response.body)
+
+        at = await (leaders(self.session, None, broker) if broker else self.session.leaders(cluster))
+        found = [
+            ProducerClient(group, each.clientId, each.remoteIP, each.language, each.lastUpdateTimestamp)
+            for table in (await self.session.read_each(read, at)).values()
+            for group, members in table.data.items()
+            for each in members
+        ]
+        return sorted(
+            {(each.group, each.client_id): each for each in sorted(found, key=lambda it: it.last_ms)}.values()
+        )
+
+    async def producer_members(self, group: str, topic: str | None = None) -> list[Member]:
+        """The members of a producer group that are connected, to any replica group or to those of a topic."""
+
+        async def read(target: str) -> ProducerConnection:
+            ext = {"producerGroup": group}
+            response = await self.session.request_optional(target, RequestCode.GET_PRODUCER_CONNECTION_LIST, ext)
+            return ProducerConnection() if response is None else ProducerConnection.from_json(response.body)
+
+        at = await self.session.leaders()
+        if topic is not None:
+            await self.session.require_all(topic=topic)
+            having = {queues.brokerName for queues in (await known_route(self.session, topic)).queueDatas}
+            at = {name: address for name, address in at.items() if name in having}
+        return _members(await self.session.read_each(read, at))
+
+    async def retry_policy(self, group: str) -> RetryPolicy:
+        """A consumer group's retry policy. Raises `NoRoute` for an unknown group, `BadRequest` if copies differ."""
+        check_group(group)
+        copies = {name: await get_policy(self._instance, name, group) for name in await self._every_group()}
+        found = {policy for policy in copies.values() if policy is not None}
+        if not found:
+            raise NoRoute(f"no broker knows the consumer group {group!r}", advice="its first consumer creates it")
+        if len(found) > 1:
+            raise BadRequest(f"the replica groups have different retry policies for {group}", advice="set it again")
+        return found.pop()
+
+    async def set_retry_policy(self, group: str, policy: RetryPolicy) -> None:
+        """Give a consumer group this policy in every replica group, creating the group if necessary.
+
+        Raises the error of the first replica group that refuses; calling again is harmless.
+        """
+        check_group(group)
+        for name in await self._every_group():
+            await set_policy(self._instance, name, group, policy)
+
+    async def preview_reset(self, group: str, topic: str, to: datetime | Start) -> list[OffsetChange]:
+        """What `reset` would do to each queue of a topic."""
+        await self._groups_of(topic)
+        api = BrokerApi(self._instance)
+        current = {each.queue: each.consumer_offset for each in (await self.lag(group, topic)).queues}
+
+        async def one(queue: Queue) -> OffsetChange:
+            new, now = await api.offset_of(queue, to), current.get(queue)
+            return OffsetChange(queue, now, new, new - (await api.first_offset(queue) if now is None else now))
+
+        return await in_parallel((await self._instance.routes.whole(topic)).read_queues, one)
+
+    async def reset(
+        self, group: str, topic: str, *, to: Position, queue: Queue | None = None, force: bool = True
+    ) -> Mapping[Queue, int]:
+        """Move a consumer group's offsets; running members follow at once. Returns the offsets that were set.
+
+        `to` is a time, a `Start`, or with `queue` an offset of that queue. `force=False` only moves backwards. Raises
+        `BrokerError` if no replica group knows the consumer group.
+        """
+        header = ResetOffsetHeader(group=group, topic=topic, is_force=force, queue_id=-1 if queue is None else queue.id)
+        if isinstance(to, datetime | Start):
+            header = replace(
+                header, timestamp=to_ms(to) if isinstance(to, datetime) else 0 if to is Start.FIRST else -1
+            )
+        elif queue is None:
+            raise BadRequest("an offset belongs to one queue", advice="give queue=..., or a time, or a Start")
+        else:
+            header = replace(header, offset=to)
+        names = await self._groups_of(topic) if queue is None else [await self._instance.routes.find_owner(queue)]
+        bodies = await self._where_known(names, RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, header.to_ext())
+        return {_queue(mq): offset for body in bodies for mq, offset in read_reset_body(body).items()}
+
+    async def skip(self, group: str, topic: str) -> Mapping[Queue, int]:
+        """Skip what a consumer group has not consumed in a topic. Its retry topics are not affected."""
+        return await self.reset(group, topic, to=Start.LAST)
+
+    async def clone(self, source: str, destination: str, topic: str = "") -> None:
+        """Copy one consumer group's offsets to another, in one topic or in all of the source's."""
+        header = CloneOffsetHeader(src_group=source, dest_group=destination, topic=topic)
+        names = await (self._groups_of(topic) if topic else self._every_group())
+        await self._where_known(names, RequestCode.CLONE_GROUP_OFFSET, header.to_ext())
+
+    async def _where_known(self, names: Sequence[str], code: int, ext: Mapping[str, str]) -> list[bytes]:
+        """The responses of the replica groups that know the consumer group. Raises the refusal if none does."""
+        ok = (ResponseCode.SUCCESS, *_UNKNOWN)
+        responses = [await self._routed.request(name, code, ext, ok=ok) for name in names]
+        bodies = [each.body for each in responses if each.code == ResponseCode.SUCCESS]
+        if responses and not bodies:
+            raise refusal(responses[-1], names[-1])
+        return bodies
+
+    async def positions(self, group: str, topic: str) -> Mapping[str, Mapping[Queue, int]]:
+        """Client id → the offsets that this member reports to have reached, for the members that report them."""
+        found: dict[str, dict[Queue, int]] = {}
+        ext = ConsumerStatusHeader(topic=topic, group=group).to_ext()
+        ok = (ResponseCode.SUCCESS, ResponseCode.SYSTEM_ERROR, *_UNKNOWN)
+        for name in await self._groups_of(topic):
+            response = await self._routed.request(name, RequestCode.INVOKE_BROKER_TO_GET_CONSUMER_STATUS, ext, ok=ok)
+            if response.code == ResponseCode.SUCCESS:
+                for client_id, table in read_consumer_table(response.body).items():
+                    found.setdefault(client_id, {}).update({_queue(mq): offset for mq, offset in table.items()})
+            elif response.code == ResponseCode.SYSTEM_ERROR and "No Any Consumer online" not in response.remark:
+                raise refusal(response, name)
+        return found
+
+
+def is_internal_group(name: str) -> bool:
+    """Whether a consumer group belongs to RocketMQ's or trimq's tools."""
+    return is_system_group(name) or name == ANONYMOUS or name.startswith(REDRIVE_PREFIX)
+
+
+def redrive_group(group: str) -> str:
+    """The internal consumer group whose offsets record which dead letters of `group` were redriven."""
+    return f"{REDRIVE_PREFIX}{group}"[:MAX_GROUP_BYTES]
+
+
+def _queue(mq: MQ) -> Queue:
+    return Queue(mq.topic, mq.brokerName, mq.queueId)
+
+
+def _info(name: str, copies: Mapping[str, Settings]) -> GroupInfo:
+    first, *_ = configs = [
+        convert_body({**each, "groupName": name}, SubscriptionGroupConfig) for each in copies.values()
+    ]
+    enabled = all(each.consumeEnable for each in configs)
+    return GroupInfo(
+        name, enabled, first.retryMaxTimes, first.consumeMessageOrderly, first.consumeBroadcastEnable, list(copies)
+    )
+
+
+def _members(reports: Mapping[str, ConsumerConnection | ProducerConnection]) -> list[Member]:
+    """A client has a connection to each replica group, and is listed once."""
+    found = {
+        each.clientId: Member(each.clientId, each.clientAddr, each.language, each.version, broker)
+        for broker, report in reports.items()
+        for each in report.connectionSet
+    }
+    return sorted(found.values())
+
+
+def _warnings(remarks: Iterable[str]) -> list[str]:
+    return sorted({warning for remark in remarks for warning in remark.split("; ") if warning})
+
+
 async def summaries(
     session: Session, topic: str | None = None, *, leaders: Mapping[str, str] | None = None
 ) -> list[Summary]:
@@ -102,7 +580,7 @@ async def summaries(
             len({lag.topic for lag in lags if group_of_retry(lag.topic) is None}),
             sum(lag.behind for lag in lags),
             groups[group],
-            sorted({warning for _, remark in reported for warning in remark.split("; ") if warning}),
+            _warnings(remark for _, remark in reported),
         )
 
     return await in_parallel(groups, one)
@@ -110,13 +588,8 @@ async def summaries(
 
 async def groups_by_broker(session: Session, leaders: Mapping[str, str]) -> dict[str, list[str]]:
     """Consumer group to the broker names that know it, sorted by group."""
-
-    async def one(addr: str) -> list[str]:
-        response = await session.request(addr, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG)
-        return list(SubscriptionGroupTable.from_json(response.body).subscriptionGroupTable)
-
     found: dict[str, list[str]] = {}
-    for name, groups in zip(leaders, await in_parallel(leaders.values(), one), strict=True):
+    for name, groups in (await session.read_each(partial(group_table, session), leaders)).items():
         for group in groups:
             found.setdefault(group, []).append(name)
     return dict(sorted(found.items()))
@@ -176,10 +649,34 @@ class _Groups(Body, frozen=True, kw_only=True):
     subscriptionGroupTable: dict[str, dict[str, Any]] = {}  # noqa: RUF012  (msgspec gives each value a dict of its own)
 
 
-async def settings_at(session: Session, group: str, address: str) -> dict[str, Any]:  # Any: what JSON holds
-    """A consumer group's configuration at one broker; empty when it does not know the group."""
+async def group_table(session: Session, address: str) -> dict[str, dict[str, Any]]:  # Any: what JSON holds
+    """The configurations of all consumer groups at one broker."""
     response = await session.request(address, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG)
-    return decode_body(response.body, _Groups).subscriptionGroupTable.get(group, {})
+    return decode_body(response.body, _Groups).subscriptionGroupTable
+
+
+async def settings_at(session: Session, group: str, address: str) -> Settings:
+    """A consumer group's configuration at one broker; empty when it does not know the group."""
+    return (await group_table(session, address)).get(group, {})
+
+
+async def put_group(session: Session, address: str, settings: Settings) -> None:
+    await session.request(address, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=encode_body(settings))
+
+
+async def all_progress_at(session: Session, address: str) -> dict[str, list[ConsumeStats]]:
+    """Consumer group → its progress in each topic, at one broker."""
+    response = await session.request(address, RequestCode.GET_BROKER_CONSUME_STATS, {"isOrder": "false"})
+    return read_consume_stats_list(response.body)
+
+
+async def running_info_at(
+    session: Session, group: str, client_id: str, address: str, *, stacks: bool = False
+) -> ConsumerRunningInfo:
+    """A consumer's own report, through one broker that it is connected to."""
+    ext = {"consumerGroup": group, "clientId": client_id, "jstackEnable": str(stacks).lower()}
+    response = await session.request(address, RequestCode.GET_CONSUMER_RUNNING_INFO, ext)
+    return ConsumerRunningInfo.from_json(response.body)
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,16 +710,3 @@ async def traffic(session: Session, topic: str, at: dict[str, str]) -> list[Traf
 
     groups = sorted({group for each in readers for group in each})
     return await in_parallel(groups, one) or [Traffic(topic, None, 0, came, 0.0, came_day, 0)]
-
-
-async def counted(session: Session, name: str, key: str, addresses: list[str]) -> tuple[float, int]:
-    """Messages per second now, and within a day, at all these brokers."""
-    ext = StatsDataHeader(stats_name=name, stats_key=key).to_ext()
-    rate, day = 0.0, 0
-    for address in addresses:
-        response = await session.request_optional(address, RequestCode.VIEW_BROKER_STATS_DATA, ext)
-        if response is not None:
-            reported = BrokerStatsData.from_json(response.body)
-            rate += reported.statsMinute.tps
-            day += reported.statsDay.sum
-    return rate, day

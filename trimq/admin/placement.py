@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-import trio
+import anyio
 
 from trimq.admin.catalog import copy_catalog, summary
 from trimq.admin.inner_account import REMEDY, figures_at, lacks_account
@@ -298,7 +298,7 @@ class Drain:
 
     async def finish(self, wait_s: float, notify: Callable[[list[str]], None] = lambda _: None) -> list[str]:
         """Wait until nothing is left, then release the group. Returns what is left after `wait_s`."""
-        deadline = trio.current_time() + wait_s
+        deadline = anyio.current_time() + wait_s
         ends: list[object] = []
         quiet_at = 0.0
         while True:
@@ -307,9 +307,9 @@ class Drain:
                 names = [each.topicName for each in self.plain if each.topicName not in (DEFAULT_TOPIC, self.group)]
                 now: list[object] = [await queue_offsets(self.session, name, address) for name in names]
                 if now != ends:
-                    ends, quiet_at = now, trio.current_time() + QUIET_S
+                    ends, quiet_at = now, anyio.current_time() + QUIET_S
                 left = await self.left()
-                if trio.current_time() < quiet_at:
+                if anyio.current_time() < quiet_at:
                     left.append(f"producers may have old routes: plain topics must get no message for {QUIET_S:g} s")
                 if not left:
                     await self.hand_over()  # consumers may have subscribed meanwhile
@@ -318,10 +318,10 @@ class Drain:
                 if isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION:
                     raise
                 left = [str(error)]
-            if not left or trio.current_time() >= deadline:
+            if not left or anyio.current_time() >= deadline:
                 return left
             notify(left)
-            await trio.sleep(AGAIN_S)
+            await anyio.sleep(AGAIN_S)
 
     async def _address(self) -> str:
         address = (await _leaders(self.session)).get(self.group)
@@ -358,9 +358,9 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         return stays
     for address in addresses:
         await session.request(address, RequestCode.REMOVE_GROUP, RemoveGroupHeader(group=group).to_ext())
-    with trio.move_on_after(GONE_S):
+    with anyio.move_on_after(GONE_S):
         while group in (await session.cluster()).brokerAddrTable:  # noqa: ASYNC110  (another process)
-            await trio.sleep(AGAIN_S)
+            await anyio.sleep(AGAIN_S)
         if group in (await session.cluster()).missing:
             await _forget(session, group)
         return stays

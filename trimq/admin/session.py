@@ -1,17 +1,23 @@
-"""An operator's connections to a cluster: find name servers, leaders and replicas, and send requests to them."""
+"""The transport of the admin library: finds name servers, leaders and replicas, and sends requests to them.
+
+Topics, consumer groups and accounts exist per replica group, so most calls go to several leaders. `Session.read_each`
+reads from them and `Session.apply` changes them; neither passes off a partial result as the whole.
+"""
 
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
-import trio
+import anyio
 
-from trimq.errors import BrokerError, Disconnected, NoRoute, group_is_down
+from trimq.client.timing import side_by_side
+from trimq.errors import BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.remoting.address_page import fetch_addresses, is_page
 from trimq.remoting.client import SCHEMES, RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import TrioNetwork
@@ -24,18 +30,23 @@ from trimq.wire.paging import all_pages, starts_paging
 from trimq.wire.signature import Credentials
 
 __all__ = [
+    "ChangeFailed",
+    "Changes",
+    "Outcome",
     "ReplicaAddress",
     "Session",
     "all_groups",
     "in_parallel",
     "leader_of",
     "leaders",
+    "note_gap",
     "open_session",
+    "optional",
     "read_config",
     "replicas",
     "require_all",
+    "strict",
 ]
-
 
 RESPONSE_TIMEOUT_S = 5.0
 ELECTION_S = 2.0
@@ -46,6 +57,75 @@ IN_PARALLEL_MAX = 64
 T = TypeVar("T")
 V = TypeVar("V")
 
+Changes = Mapping[str, tuple[object, object]]
+"""Setting → its previous and its new value."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The result of a change at one replica group or name server."""
+
+    broker: str
+    address: str
+    changes: Changes = field(default_factory=dict)
+    remark: str | None = None
+    """The server's own description, for changes that have no settings."""
+    error: TrimqError | None = None
+
+
+class ChangeFailed(TrimqError):
+    """At least one server did not apply a change. Repeating the call is safe."""
+
+    def __init__(self, outcomes: Sequence[Outcome]) -> None:
+        self.outcomes = outcomes
+        self.cause = next(each.error for each in outcomes if each.error is not None)
+        """The first server's error."""
+        applied = ", ".join(each.broker for each in outcomes if each.error is None)
+        failed = ", ".join(each.broker for each in outcomes if each.error is not None)
+        where = f"done in {applied}, but not in {failed}: " if applied else ""
+        super().__init__(where + self.cause.message, advice=self.cause.advice)
+
+
+@dataclass(slots=True)
+class _Gaps:
+    """What is missing from the results within `Session.partial_results`."""
+
+    reasons: dict[str, str]
+    """By replica group or subject."""
+    unreachable: dict[str, TrimqError]
+    """Replica groups that are not tried again, since each attempt would wait for the timeout."""
+
+
+_gaps: ContextVar[_Gaps | None] = ContextVar("gaps", default=None)
+
+
+def note_gap(subject: str, error: TrimqError) -> None:
+    """Record that a part is missing. A request that Apache's brokers do not support is no gap."""
+    unsupported = isinstance(error, BrokerError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
+    if (gaps := _gaps.get()) is not None and not unsupported:
+        gaps.reasons.setdefault(subject, (isinstance(error, BrokerError) and error.remark) or str(error))
+
+
+@contextmanager
+def optional(subject: str) -> Iterator[None]:
+    """Within `Session.partial_results`, record an error of the block as a gap instead of raising it."""
+    try:
+        yield
+    except TrimqError as error:
+        if _gaps.get() is None:
+            raise
+        note_gap(subject, error)
+
+
+@contextmanager
+def strict() -> Iterator[None]:
+    """Suspend `Session.partial_results`, for the reads that decide where a change goes."""
+    token = _gaps.set(None)
+    try:
+        yield
+    finally:
+        _gaps.reset(token)
+
 
 def leader_of(broker: BrokerData) -> str | None:
     """The address that takes writes; None while nobody leads."""
@@ -53,7 +133,9 @@ def leader_of(broker: BrokerData) -> str | None:
 
 
 class Session:
-    """Requests to one cluster."""
+    """Requests to one cluster. Each is sent once, so that a command fails fast; `ClientSession` retries."""
+
+    follows_leaders = False
 
     def __init__(self, client: RemotingClient, namesrv: str) -> None:
         self._client = client
@@ -66,9 +148,30 @@ class Session:
 
         Raises `Disconnected`, `NoRoute` if the group has no leader, or `BrokerError` for a code that is not in `ok`.
         """
-        if ":" not in addr and addr not in self.namesrvs:
-            addr = await self._wait_for_leader(addr)
-        command, send = Command(code=code, ext=dict(ext or {}), body=body), partial(self._invoke, addr)
+        command = Command(code=code, ext=dict(ext or {}), body=body)
+        if ":" in addr or addr in self.namesrvs:
+            return await self._at_address(addr, command, ok)
+        gaps = _gaps.get() or _Gaps({}, {})
+        if addr in gaps.unreachable:
+            raise gaps.unreachable[addr]
+        return await self._at_leader(addr, command, ok)
+
+    async def _at_leader(self, group: str, command: Command, ok: Iterable[int]) -> Command:
+        with self._noting_outage(group):
+            address = await self._wait_for_leader(group)
+        return await self._at_address(address, command, ok)
+
+    @contextmanager
+    def _noting_outage(self, group: str) -> Iterator[None]:
+        try:
+            yield
+        except (Disconnected, NoRoute) as error:
+            if (gaps := _gaps.get()) is not None:
+                gaps.unreachable[group] = error
+            raise
+
+    async def _at_address(self, addr: str, command: Command, ok: Iterable[int]) -> Command:
+        send = partial(self._invoke, addr)
         response = await (all_pages(send, command) if starts_paging(command) else send(command))
         if response.code not in ok:
             raise BrokerError(response.code, response.remark, address=addr)
@@ -76,22 +179,22 @@ class Session:
 
     async def _invoke(self, addr: str, command: Command) -> Command:
         try:
-            with trio.fail_after(RESPONSE_TIMEOUT_S):
+            with anyio.fail_after(RESPONSE_TIMEOUT_S):
                 return await self._client.invoke(addr, command)
-        except trio.TooSlowError:
+        except TimeoutError:
             raise Disconnected(f"{addr} did not answer within {RESPONSE_TIMEOUT_S:g} s") from None
 
     async def _wait_for_leader(self, group: str) -> str:
-        deadline = trio.current_time() + ELECTION_S
+        deadline = anyio.current_time() + ELECTION_S
         while True:
             broker = (await self.cluster()).brokerAddrTable.get(group)
             if broker is None:
                 raise group_is_down(group)
             if address := leader_of(broker):
                 return address
-            if trio.current_time() >= deadline:
+            if anyio.current_time() >= deadline:
                 raise NoRoute(f"replica group {group} has no leader", advice="trimq doctor shows why")
-            await trio.sleep(POLL_S)
+            await anyio.sleep(POLL_S)
 
     async def request_optional(self, addr: str, code: int, ext: Mapping[str, str]) -> Command | None:
         """`request`, but None if the broker has nothing under the requested name.
@@ -130,6 +233,12 @@ class Session:
     def log_in(self, user: str, secret: str) -> None:
         """Go on as this account."""
         self._client.log_in(Credentials(user, secret))
+
+    @asynccontextmanager
+    async def as_account(self, user: str, secret: str) -> AsyncIterator[Session]:
+        """A session with connections of its own, logged in as another account."""
+        async with self._client.open_sibling(Credentials(user, secret)) as client:
+            yield Session(client, ";".join(self.namesrvs))
 
     async def request_namesrv(
         self, code: int, ext: Mapping[str, str] | None = None, *, ok: Iterable[int] = (0,)
@@ -177,7 +286,7 @@ class Session:
         info = await self.cluster(cluster, topic=topic)
         live = {name: leader_of(broker) for name, broker in info.brokerAddrTable.items()}
         names = [broker.brokerName for broker in all_groups(info, cluster)]
-        if not any(live.get(name) for name in names):
+        if not any(live.get(name) or (self.follows_leaders and name in live) for name in names):
             known = ", ".join(names) or "none registered"
             raise NoRoute(f"no broker leads (brokers: {known})", advice="start brokers, or wait for an election")
         return {name: live.get(name) or name for name in names}
@@ -188,6 +297,64 @@ class Session:
         if down := [name for name, broker in missing.items() if cluster in (None, broker.cluster)]:
             raise group_is_down(*down)
 
+    async def read_each(
+        self, read: Callable[[str], Awaitable[T]], leaders: Mapping[str, str] | None = None
+    ) -> dict[str, T]:
+        """Call `read` with a target for `request` at each of these replica groups, or at all; results by name.
+
+        Raises the first error. Within `partial_results` it does so only if all have failed.
+        """
+        leaders = await self.leaders() if leaders is None else leaders
+        found: dict[str, T] = {}
+        failures: list[TrimqError] = []
+
+        async def one(name: str) -> None:
+            with optional(name):
+                try:
+                    found[name] = await read(self.target(name, leaders[name]))
+                except TrimqError as error:
+                    failures.append(error)
+                    raise
+
+        await in_parallel(leaders, one)
+        if failures and not found:
+            raise failures[0]
+        return {name: found[name] for name in leaders if name in found}
+
+    async def apply(
+        self, change: Callable[[str], Awaitable[Changes | str | None]], targets: Mapping[str, str]
+    ) -> list[Outcome]:
+        """Call `change` for each server, whether or not others fail. Raises `ChangeFailed` if any does."""
+
+        async def one(name: str) -> Outcome:
+            try:
+                result = await change(self.target(name, targets[name]))
+            except TrimqError as error:
+                return Outcome(name, targets[name], error=error)
+            if isinstance(result, str):
+                return Outcome(name, targets[name], remark=result)
+            return Outcome(name, targets[name], result or {})
+
+        outcomes = await in_parallel(targets, one)
+        if any(each.error is not None for each in outcomes):
+            raise ChangeFailed(outcomes)
+        return outcomes
+
+    def target(self, name: str, address: str) -> str:
+        """What to pass to `request` for an item of `leaders`."""
+        return name if self.follows_leaders else address
+
+    @asynccontextmanager
+    async def partial_results(self) -> AsyncIterator[dict[str, str]]:
+        """Let reads in the block skip replica groups that fail. Yields the reasons, by replica group or subject."""
+        down = {name: group_is_down(name) for name in (await self.cluster()).missing}
+        gaps = _Gaps({name: str(error) for name, error in down.items()}, dict(down))
+        token = _gaps.set(gaps)
+        try:
+            yield gaps.reasons
+        finally:
+            _gaps.reset(token)
+
 
 def all_groups(info: ClusterInfo, cluster: str | None = None) -> list[BrokerData]:
     """Replica groups by name, including those that are down, with their last known address."""
@@ -196,19 +363,8 @@ def all_groups(info: ClusterInfo, cluster: str | None = None) -> list[BrokerData
 
 
 async def in_parallel(items: Iterable[T], work: Callable[[T], Awaitable[V]]) -> list[V]:
-    """`work` for each item, a bounded number at a time; results in the order of the items."""
-    items = list(items)
-    results: dict[int, V] = {}
-    limit = trio.CapacityLimiter(IN_PARALLEL_MAX)
-
-    async def one(at: int, item: T) -> None:
-        async with limit:
-            results[at] = await work(item)
-
-    async with trio.open_nursery() as nursery:
-        for at, item in enumerate(items):
-            nursery.start_soon(one, at, item)
-    return [results[at] for at in range(len(items))]
+    """`work` for each item, a bounded number at a time; results in the order of the items. Raises the first error."""
+    return await side_by_side(work, items, most=IN_PARALLEL_MAX)
 
 
 @asynccontextmanager
@@ -253,7 +409,8 @@ async def leaders(session: Session, cluster: str | None, broker: str | None, *, 
     if cluster is None:
         clusters = sorted((await session.cluster()).clusterAddrTable)
         if len(clusters) > 1:
-            raise NoRoute(f"there are {len(clusters)} clusters: {', '.join(clusters)}", advice="choose one with -c")
+            advice = "choose one with cluster=" if session.follows_leaders else "choose one with -c"
+            raise NoRoute(f"there are {len(clusters)} clusters: {', '.join(clusters)}", advice=advice)
     return await session.leaders(cluster, topic=topic)
 
 

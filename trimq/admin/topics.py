@@ -1,26 +1,527 @@
-"""Admin requests about a topic: its route, its consumer groups and queue offsets, and removal from the name servers."""
+"""Topics: list, describe, create, change, purge and delete them."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
 
-import trio
+import anyio
+from msgspec.structs import replace
 
-from trimq.admin.session import Session
-from trimq.errors import NoRoute, TrimqError
+from trimq.admin.base import AdminBase
+from trimq.admin.session import Changes, Outcome, Session, in_parallel, leader_of, leaders, strict
+from trimq.client.model import Queue, to_ms
+from trimq.client.requests import BrokerApi
+from trimq.client.routes import PERM_READ, PERM_WRITE, Route
+from trimq.errors import BadRequest, NoRoute, TrimqError
+from trimq.message.names import check_topic, group_of_retry, is_derived, is_reserved, is_system_topic
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.heartbeat import MQ
-from trimq.wire.body.route import TopicRouteData
-from trimq.wire.body.stats import TopicOffset, TopicStatsTable
+from trimq.wire.body.route import TopicList, TopicRouteData
+from trimq.wire.body.stats import BrokerStatsData, TopicOffset, TopicStatsTable, TopicTotals
+from trimq.wire.body.topic_config import (
+    CLEANUP_POLICY,
+    COMPACTION,
+    KEEP_BYTES,
+    KEEP_TIME,
+    TopicConfig,
+    TopicConfigTable,
+)
 from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.headers.admin import TopicStatsHeader
+from trimq.wire.headers.admin import CreateTopicHeader, PurgeTopicHeader, StatsDataHeader, TopicStatsHeader
 
-__all__ = ["forget_topic", "known_route", "queue_offsets", "readers_of"]
+__all__ = [
+    "QueueRange",
+    "Rate",
+    "Retention",
+    "Topic",
+    "TopicAdmin",
+    "TopicDetails",
+    "TopicInfo",
+    "TopicSettings",
+    "TopicTotal",
+    "counted",
+    "delete_at",
+    "forget_topic",
+    "known_route",
+    "permission_text",
+    "put_config",
+    "queue_offsets",
+    "queue_ranges",
+    "readers_of",
+    "system_topics",
+    "topic_kind",
+    "topic_table",
+]
 
-
+READ_WRITE = PERM_READ | PERM_WRITE
+QUEUES_MAX = 65_535
+"""A queue's number has 16 bits in the log's tables."""
 UNREGISTER_S = 1.0
 """Time for trimq's brokers to remove a deleted topic from a name server that refuses the request from here."""
+
+
+@dataclass(frozen=True, slots=True)
+class Topic:
+    """A topic and the number of its queues per replica group."""
+
+    name: str
+    queues: Mapping[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class Retention:
+    """A topic's own limits, as they were set (`2d`, `500MiB`); None where it has none."""
+
+    age: str | None
+    queue_size: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSettings:
+    """A topic's configuration in one replica group."""
+
+    read_queues: int
+    write_queues: int
+    perm: int
+    """2 write, 4 read, 6 both."""
+    ordered: bool
+    attributes: Mapping[str, str]
+
+    @property
+    def retention(self) -> Retention:
+        return Retention(self.attributes.get(KEEP_TIME), self.attributes.get(KEEP_BYTES))
+
+
+@dataclass(frozen=True, slots=True)
+class TopicInfo:
+    """A topic's configuration. Where its replica groups differ, the properties report the first."""
+
+    name: str
+    kind: str
+    """`retry`, `dead letters`, `system`, or empty for an application's topic."""
+    logical_queues: int
+    """0 for a topic with plain queues."""
+    brokers: Mapping[str, TopicSettings]
+
+    @property
+    def queues(self) -> int:
+        return self.logical_queues or sum(each.write_queues for each in self.brokers.values())
+
+    @property
+    def perm(self) -> int:
+        return min(each.perm for each in self.brokers.values())
+
+    @property
+    def type(self) -> str:
+        """Its attribute `message.type`, or empty."""
+        return next(iter(self.brokers.values())).attributes.get("message.type", "")
+
+    @property
+    def compacted(self) -> bool:
+        return next(iter(self.brokers.values())).attributes.get(CLEANUP_POLICY) == COMPACTION
+
+    @property
+    def retention(self) -> Retention:
+        return next(iter(self.brokers.values())).retention
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class QueueRange:
+    """The offsets that a queue holds: from `first` to before `end`."""
+
+    queue: Queue
+    first: int
+    end: int
+    last_ms: int
+    """When its newest message was stored; 0 if it has none."""
+
+    @property
+    def messages(self) -> int:
+        return self.end - self.first
+
+
+@dataclass(frozen=True, slots=True)
+class TopicTotal:
+    """The messages that a topic holds, and all that it has ever received."""
+
+    messages: int
+    received: int
+
+
+@dataclass(frozen=True, slots=True)
+class Rate:
+    """Messages per second over the last minute, and in all within 24 hours or since the brokers started."""
+
+    per_second: float
+    last_day: int
+
+
+@dataclass(frozen=True, slots=True)
+class TopicDetails:
+    """A topic with its queues, its consumer groups and its incoming rate."""
+
+    info: TopicInfo
+    queues: Sequence[QueueRange]
+    readers: Sequence[str]
+    rate: Rate
+
+    @property
+    def messages(self) -> int:
+        return sum(each.messages for each in self.queues)
+
+
+class TopicAdmin(AdminBase):
+    """The calls of `Admin` for topics."""
+
+    async def create_topic(
+        self,
+        name: str,
+        *,
+        queues: int = 8,
+        groups: Sequence[str] | None = None,
+        priority: bool = False,
+        compacted: bool = False,
+    ) -> Topic:
+        """Create a topic with `queues` queues on each replica group, or change it to that; `groups`: only on these.
+
+        `priority`: its queues hold the priorities 0 to `queues` - 1, and pop consumers get the highest first.
+        `compacted`: it keeps the newest message of each key for good (`Client.table`). Its queues never change: once
+        it has messages, it stays in its replica groups.
+
+        Returns once every group has it; the name server shows it within a moment. Raises the error of the first group
+        that refused; calling again is harmless.
+        """
+        check_topic(name)
+        _checked_queues(queues)
+        known = set(await self._running_groups())
+        chosen = sorted(known if groups is None else groups)
+        unknown = [group for group in chosen if group not in known]
+        if unknown or not chosen:
+            raise NoRoute(
+                f"no such replica group: {', '.join(unknown) or 'none is registered'}",
+                advice=f"known: {', '.join(sorted(known))}" if known else "start brokers",
+            )
+        if kept := await self._groups_with_keys(name):
+            if groups is not None and not kept >= set(chosen):
+                raise BadRequest(
+                    f"{name} is compacted and its keys must not move: it stays in {', '.join(sorted(kept))}",
+                    advice="copy it to a new topic",
+                )
+            chosen = sorted(kept.intersection(chosen))
+        attributes = {"+message.type=PRIORITY": priority, f"+{CLEANUP_POLICY}={COMPACTION}": compacted}
+        header = CreateTopicHeader(
+            topic=name,
+            read_queue_nums=queues,
+            write_queue_nums=queues,
+            perm=READ_WRITE,
+            attributes=",".join(attribute for attribute, wanted in attributes.items() if wanted),
+        )
+        for group in chosen:
+            await self._routed.request(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
+        return Topic(name, dict.fromkeys(chosen, queues))
+
+    async def _groups_with_keys(self, name: str) -> set[str]:
+        """The replica groups of a compacted topic that has messages: one more would change the queues of its keys."""
+        route = await self._instance.namesrv.route(name)
+        if route is not None and route.compacted:
+            await self._instance.routes.refresh(name)
+            for queue in route.read_queues:
+                if await BrokerApi(self._instance).end_offset(queue):
+                    return {group.name for group in route.groups}
+        return set()
+
+    async def topics(self, *, system: bool = False) -> Sequence[Topic]:
+        """All topics, sorted by name; `system`: the system's own and the groups' retry topics too."""
+        found = []
+        for name in await self._instance.namesrv.topics():
+            if not system and (is_system_topic(name) or is_derived(name)):
+                continue
+            route = await self._instance.namesrv.route(name)
+            if route is not None:
+                counts = Counter(route.owners) or {group.name: group.write_queues for group in route.groups}
+                found.append(Topic(name, dict(counts)))
+        return found
+
+    async def route(self, topic: str) -> Route:
+        """Where a topic lives, asked now. Raises `NoRoute` when no broker has it."""
+        route = await self._instance.namesrv.route(topic)
+        if route is None:
+            raise NoRoute(f"no broker has the topic {topic!r}", advice="check its name, and that its brokers are up")
+        return route
+
+    async def list_topics(self, *, system: bool = False) -> list[TopicInfo]:
+        """All topics with their settings, by name. `system` adds the brokers' own, and retry and dead-letter topics."""
+        found = await self._infos(await self.session.leaders())
+        return await self._visible([each for each in found if system or not each.kind], "topic")
+
+    async def topic_totals(self) -> dict[str, TopicTotal]:
+        """The offsets of every topic, summed over its queues. Topics that have never had a message may be absent."""
+
+        async def read(target: str) -> Mapping[str, tuple[int, int]]:
+            ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+            response = await self.session.request(target, RequestCode.LIST_TOPIC_TOTALS, ok=ok)
+            if response.code == ResponseCode.SUCCESS:
+                return TopicTotals.from_json(response.body).totals
+            names = list((await topic_table(self.session, target)).topicConfigTable)
+            tables = await in_parallel(names, lambda name: queue_offsets(self.session, name, target))
+            return {
+                name: (sum(it.minOffset for it in table.values()), sum(it.maxOffset for it in table.values()))
+                for name, table in zip(names, tables, strict=True)
+                if table
+            }
+
+        totals: dict[str, TopicTotal] = {}
+        for part in (await self.session.read_each(read)).values():
+            for name, (first, end) in part.items():
+                known = totals.get(name, TopicTotal(0, 0))
+                totals[name] = TopicTotal(known.messages + end - first, known.received + end)
+        return totals
+
+    async def topic_info(self, name: str) -> TopicInfo:
+        """One topic's settings. Raises `NoRoute` if it does not exist."""
+        holders = await self._holders(name, None, None, required=False)
+        for info in await self._infos(holders, name):
+            return info
+        raise _no_topic(name)
+
+    async def _infos(self, at: Mapping[str, str], only: str | None = None) -> list[TopicInfo]:
+        tables = await self.session.read_each(partial(topic_table, self.session), at)
+        cluster = await self.session.cluster()
+        own = {*cluster.clusterAddrTable, *cluster.brokerAddrTable, *cluster.missing}
+        settings: dict[str, dict[str, TopicSettings]] = {}
+        logical: dict[str, int] = {}
+        for broker, table in tables.items():
+            logical |= {name: each.totalQueues for name, each in (table.topicQueueMappingInfoMap or {}).items()}
+            for name, it in table.topicConfigTable.items():
+                if only in (None, name):
+                    settings.setdefault(name, {})[broker] = TopicSettings(
+                        it.readQueueNums, it.writeQueueNums, it.perm & READ_WRITE, it.order, it.attributes
+                    )
+        return [
+            TopicInfo(
+                name,
+                topic_kind(name) or ("system" if name in own or name.endswith("_REPLY_TOPIC") else ""),
+                logical.get(name, 0),
+                brokers,
+            )
+            for name, brokers in sorted(settings.items())
+        ]
+
+    async def topic_queues(
+        self, name: str, *, cluster: str | None = None, broker: str | None = None
+    ) -> list[QueueRange]:
+        """The offsets in each queue of a topic; empty if it does not exist."""
+        return await queue_ranges(self.session, name, await self._selected(name, cluster, broker))
+
+    async def topic_readers(self, name: str, *, cluster: str | None = None, broker: str | None = None) -> list[str]:
+        """The consumer groups that subscribe to a topic or have offsets in it."""
+        at = await self._holders(name, cluster, broker, required=False)
+        found = await self.session.read_each(partial(readers_of, self.session, name), at)
+        return sorted({group for groups in found.values() for group in groups})
+
+    async def topic_rate(self, name: str, group: str = "") -> Rate:
+        """Messages sent to a topic or, with `group`, delivered from it to that consumer group."""
+        counter, key = ("GROUP_GET_NUMS", f"{name}@{group}") if group else ("TOPIC_PUT_NUMS", name)
+        at = await self.session.leaders(topic=name)
+        parts = (await self.session.read_each(lambda to: counted(self.session, counter, key, [to]), at)).values()
+        return Rate(sum(rate for rate, _ in parts), sum(day for _, day in parts))
+
+    async def describe_topic(self, name: str) -> TopicDetails:
+        """A topic's settings, queues, consumer groups and rate. Raises `NoRoute` if it does not exist."""
+        info = await self.topic_info(name)
+        queues, readers = await self.topic_queues(name), await self.topic_readers(name)
+        return TopicDetails(info, queues, readers, await self.topic_rate(name))
+
+    async def put_topic(
+        self,
+        name: str,
+        *,
+        read_queues: int = 8,
+        write_queues: int = 8,
+        perm: int = READ_WRITE,
+        ordered: bool = False,
+        attributes: str = "",
+        force: bool = False,
+        cluster: str | None = None,
+        broker: str | None = None,
+    ) -> list[Outcome]:
+        """Create a topic or replace its queues and permission, as mqadmin's `updateTopic` does.
+
+        `attributes` are changes: `+name=value,-name`. `force` removes queues even if they have unread messages.
+        """
+        header = CreateTopicHeader(
+            topic=check_topic(name),
+            read_queue_nums=_checked_queues(read_queues),
+            write_queue_nums=_checked_queues(write_queues),
+            perm=perm,
+            order=ordered,
+            attributes=attributes,
+            force=force or None,
+        )
+
+        async def put(target: str) -> None:
+            await self.session.request(target, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
+
+        return await self.session.apply(put, await leaders(self.session, cluster, broker))
+
+    async def update_topic(
+        self,
+        name: str,
+        *,
+        queues: int | None = None,
+        perm: int | None = None,
+        attributes: str = "",
+        cluster: str | None = None,
+        broker: str | None = None,
+    ) -> list[Outcome]:
+        """Change the given settings of an existing topic. `queues` is the number in each replica group."""
+        edits = [each.strip() for each in attributes.split(",") if each.strip()]
+        wanted = {key[1:]: value if key[0] == "+" else "off" for key, _, value in (e.partition("=") for e in edits)}
+
+        async def update(target: str) -> Changes:
+            config = (await topic_table(self.session, target)).topicConfigTable.get(name)
+            if config is None:
+                await queue_offsets(self.session, name, target)  # raises the refusal, if the topic is merely hidden
+                raise NoRoute(f"{target} has no topic {name}")
+            changes: dict[str, tuple[object, object]] = {}
+            if queues is not None:
+                changes["queues"] = config.writeQueueNums, _checked_queues(queues)
+            if perm is not None:
+                changes["permission"] = permission_text(config.perm), permission_text(perm)
+            await put_config(self.session, target, config, queues=queues, perm=perm, attributes=attributes)
+            return changes | {key: (config.attributes.get(key, "off"), value) for key, value in wanted.items()}
+
+        targets = await leaders(self.session, cluster, broker, topic=name)
+        if not broker and (route := await self.session.route(name)) is not None:
+            routed = {each.brokerName for each in route.queueDatas}
+            # A replica group that is down or has no leader stays: it may have the topic.
+            targets = {group: at for group, at in targets.items() if group in routed or at == group} or targets
+        return await self.session.apply(update, targets)
+
+    async def set_retention(
+        self,
+        name: str,
+        *,
+        age: str | None = None,
+        queue_size: str | None = None,
+        cluster: str | None = None,
+        broker: str | None = None,
+    ) -> list[Outcome]:
+        """Limit the age of a topic's messages (`2d`) or the size of each queue (`500MiB`); `off` removes a limit."""
+        wanted = {key: value for key, value in ((KEEP_TIME, age), (KEEP_BYTES, queue_size)) if value is not None}
+        if not wanted or any("," in value for value in wanted.values()):
+            raise BadRequest("an age such as 2d or a queue size such as 500MiB is needed")
+        attributes = ",".join(f"-{key}" if value == "off" else f"+{key}={value}" for key, value in wanted.items())
+        await self._holders(name, cluster, broker)
+        return await self.update_topic(name, attributes=attributes, cluster=cluster, broker=broker)
+
+    async def purge_topic(
+        self, name: str, *, before: datetime | None = None, cluster: str | None = None, broker: str | None = None
+    ) -> list[Outcome]:
+        """Delete a topic's messages, or those stored before a time, whether they were read or not."""
+        header = PurgeTopicHeader(topic=name, before=None if before is None else to_ms(before))
+
+        async def purge(target: str) -> str:
+            response = await self.session.request(target, RequestCode.PURGE_TOPIC, header.to_ext())
+            return f"{response.ext['deleted']} messages deleted"
+
+        return await self.session.apply(purge, await self._holders(name, cluster, broker))
+
+    async def delete_topic(self, name: str, *, cluster: str | None = None, broker: str | None = None) -> list[Outcome]:
+        """Delete a topic with its messages and its consumers' offsets. Raises `NoRoute` if it does not exist."""
+        holders = await self._holders(name, cluster, broker)
+        outcomes = await self.session.apply(partial(delete_at, self.session, name), holders)
+        if still := await forget_topic(self.session, name, set(holders)):
+            raise NoRoute(f"the messages are deleted, but a name server still has the topic: {'; '.join(still)}")
+        return outcomes
+
+    async def _selected(self, topic: str, cluster: str | None, broker: str | None) -> dict[str, str]:
+        """Unlike a change, a read covers all clusters when none is named."""
+        return await (leaders(self.session, None, broker) if broker else self.session.leaders(cluster, topic=topic))
+
+    async def _holders(
+        self, topic: str, cluster: str | None, broker: str | None, *, required: bool = True
+    ) -> dict[str, str]:
+        """The leaders that have a topic. `required`, for a change: raises `NoRoute` if there is none, or one is out."""
+        if required:
+            targets = await leaders(self.session, cluster, broker, topic=topic)
+            route = None if broker or self.session.follows_leaders else await self.session.route(topic)
+            for each in route.brokerDatas if route is not None else ():
+                if leader_of(each) is None and cluster in (None, each.cluster):
+                    raise NoRoute(f"{each.brokerName} has {topic} and no leader", advice="wait for an election")
+        else:
+            targets = await self._selected(topic, cluster, broker)
+        with strict() if required else nullcontext():
+            stats = await self.session.read_each(partial(queue_offsets, self.session, topic), targets)
+        holders = {name: targets[name] for name, found in stats.items() if found is not None}
+        if required and not holders:
+            raise _no_topic(f"{topic} on {', '.join(targets)}")
+        return holders
+
+
+def _no_topic(name: str) -> NoRoute:
+    return NoRoute(f"there is no topic {name}", advice="check its name")
+
+
+def _checked_queues(count: int) -> int:
+    if not 0 < count <= QUEUES_MAX:
+        raise BadRequest(f"queues={count}: 1 to {QUEUES_MAX} are possible")
+    return count
+
+
+def topic_kind(topic: str) -> str:
+    """`TopicInfo.kind`, as far as the name shows it."""
+    if is_derived(topic):
+        return "retry" if group_of_retry(topic) else "dead letters"
+    return "system" if is_system_topic(topic) or is_reserved(topic) else ""
+
+
+def permission_text(perm: int) -> str:
+    return "+".join(word for word, bit in (("read", PERM_READ), ("write", PERM_WRITE)) if perm & bit) or "none"
+
+
+async def topic_table(session: Session, address: str) -> TopicConfigTable:
+    """All topics of one broker."""
+    return TopicConfigTable.from_json((await session.request(address, RequestCode.GET_ALL_TOPIC_CONFIG)).body)
+
+
+async def system_topics(session: Session, address: str) -> list[str]:
+    """The topics that one broker regards as its own."""
+    response = await session.request(address, RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)
+    return TopicList.from_json(response.body).topicList
+
+
+async def put_config(
+    session: Session,
+    address: str,
+    config: TopicConfig,
+    *,
+    queues: int | None = None,
+    perm: int | None = None,
+    attributes: str = "",
+) -> None:
+    """Write a topic at one broker as in `config`, except for the arguments. `attributes` are changes."""
+    read, write = queues or config.readQueueNums, queues or config.writeQueueNums
+    header = CreateTopicHeader.like(config, read, write, config.perm if perm is None else perm)
+    await session.request(address, RequestCode.UPDATE_AND_CREATE_TOPIC, replace(header, attributes=attributes).to_ext())
+
+
+async def delete_at(session: Session, topic: str, address: str) -> None:
+    await session.request(address, RequestCode.DELETE_TOPIC_IN_BROKER, TopicStatsHeader(topic=topic).to_ext())
+
+
+async def queue_ranges(session: Session, topic: str, at: Mapping[str, str] | None = None) -> list[QueueRange]:
+    """A topic's queues at these leaders, or at all."""
+    return sorted(
+        QueueRange(Queue(topic, mq.brokerName, mq.queueId), each.minOffset, each.maxOffset, each.lastUpdateTimestamp)
+        for table in (await session.read_each(partial(queue_offsets, session, topic), at)).values()
+        for mq, each in (table or {}).items()
+    )
 
 
 async def known_route(session: Session, topic: str) -> TopicRouteData:
@@ -46,7 +547,7 @@ async def forget_topic(session: Session, topic: str, deleted: set[str]) -> list[
             if route is not None and {queues.brokerName for queues in route.queueDatas} <= deleted:
                 await session.request(address, RequestCode.DELETE_TOPIC_IN_NAMESRV, {"topic": topic})
         except TrimqError as error:
-            await trio.sleep(UNREGISTER_S)
+            await anyio.sleep(UNREGISTER_S)
             with suppress(TrimqError):
                 if await session.route(topic, at=address) is None:
                     continue
@@ -70,3 +571,16 @@ async def queue_offsets(session: Session, topic: str, address: str) -> Mapping[M
         ok=(ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST),
     )
     return TopicStatsTable.from_json(response.body).offsetTable if response.code == ResponseCode.SUCCESS else None
+
+
+async def counted(session: Session, name: str, key: str, addresses: list[str]) -> tuple[float, int]:
+    """Messages per second now, and within a day, at all these brokers."""
+    ext = StatsDataHeader(stats_name=name, stats_key=key).to_ext()
+    rate, day = 0.0, 0
+    for address in addresses:
+        response = await session.request_optional(address, RequestCode.VIEW_BROKER_STATS_DATA, ext)
+        if response is not None:
+            reported = BrokerStatsData.from_json(response.body)
+            rate += reported.statsMinute.tps
+            day += reported.statsDay.sum
+    return rate, day

@@ -16,8 +16,8 @@ import msgspec
 
 import trimq
 from trimq.admin.placement import Placement, even_shares, not_drained
+from trimq.admin.replica_groups import ClusterGroup
 from trimq.admin.session import Session
-from trimq.client.admin import ClusterGroup
 from trimq.client.connection import Instance, refusal
 from trimq.client.requests import BrokerApi
 from trimq.client.timing import side_by_side

@@ -16,9 +16,9 @@ import socket
 import ssl
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import Any
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 
-from trimq.client.admin import Admin, Schedule, Schedules
 from trimq.client.connection import Instance, open_instance
 from trimq.client.model import Message, Receipt
 from trimq.client.options import PopOptions, ProducerOptions, PullOptions, PushOptions, takes
@@ -40,6 +40,10 @@ from trimq.remoting.system import AnyioNetwork, SystemClock
 from trimq.remoting.tls import client_context, tls_of
 from trimq.wire.signature import Credentials, credentials_of
 
+if TYPE_CHECKING:
+    from trimq.admin.api import Admin
+    from trimq.admin.history import Schedule
+
 __all__ = ["Client", "connect", "open_client"]
 
 NAMESRV_ADDR = "NAMESRV_ADDR"
@@ -52,9 +56,14 @@ class Client:
     def __init__(self, instance: Instance, sender: Producer) -> None:
         self.instance = instance
         """Connections, routes and heartbeats; for tools and tests."""
-        self.admin = Admin(instance)
-        """Topics, groups and cluster: what an operator asks."""
         self._sender = sender
+
+    @cached_property
+    def admin(self) -> Admin:
+        """Topics, consumer groups, brokers and accounts. The admin library is loaded on first use."""
+        from trimq.admin.api import Admin
+
+        return Admin(self.instance)
 
     async def send(self, topic: str, body: bytes | str, /, **fields: Any) -> Receipt:  # Any: the fields of Message
         """Store one message; `fields` are those of `Message` (`tag=`, `keys=`, `order_key=`, ...). Text is sent as
@@ -74,7 +83,7 @@ class Client:
         with the second before them. `zone`: whose clocks are meant, such as `Europe/Berlin`. Raises `BadRequest`.
         """
         message = Message(topic=topic, body=body.encode() if isinstance(body, str) else body, **fields)
-        return await Schedules(self.instance).declare(message, name, cron, zone)
+        return await self.admin.set_schedule(message, name, cron, zone)
 
     async def request(self, topic: str, body: bytes | str, /, **fields: Any) -> Reply:  # Any: the fields of Message
         """Send a message and wait for the reply of whoever consumes it (`Received.reply`).

@@ -26,9 +26,9 @@ import msgspec
 import trio
 
 from trimq.admin.consumers import progress_at, settings_at
+from trimq.admin.dead_letters import Buried, Redriven
 from trimq.admin.session import in_parallel
 from trimq.admin.topics import forget_topic
-from trimq.client.dead_letters import Buried, Redriven
 from trimq.client.model import Message, Position, Queue, Start
 from trimq.client.routes import PERM_READ, PERM_WRITE
 from trimq.console.accounts import AccountPages

@@ -19,8 +19,7 @@ from dataclasses import dataclass, field, replace
 
 import trio
 
-from trimq.admin.replica_groups import own_status
-from trimq.client.admin import ClusterGroup
+from trimq.admin.replica_groups import ClusterGroup, own_status
 from trimq.console.feeds import News
 from trimq.console.session import AdminSession
 from trimq.errors import BrokerError, TrimqError

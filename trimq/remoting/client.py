@@ -20,7 +20,7 @@ import logging
 import os
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, TypeAlias
 
@@ -346,6 +346,12 @@ class RemotingClient:
     @property
     def credentials(self) -> Credentials | None:
         return self._credentials
+
+    def open_sibling(self, credentials: Credentials) -> AbstractAsyncContextManager[RemotingClient]:
+        """A client like this one, with connections of its own and another login."""
+        return open_remoting_client(
+            self._network, through_gateways=self._through_gateways, credentials=credentials, tls=self._tls
+        )
 
     def log_in(self, credentials: Credentials) -> None:
         """Sign with this account from now on."""

@@ -29,8 +29,8 @@ from trimq.message.names import QUARANTINE_GROUP
 from trimq.typed_text import decode
 
 if TYPE_CHECKING:
+    from trimq.admin.dead_letters import Buried, DeadLetters, Edit
     from trimq.client.client import Client
-    from trimq.client.dead_letters import Buried, DeadLetters, Edit
 
 __all__ = ["dlq"]
 

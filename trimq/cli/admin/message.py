@@ -220,7 +220,7 @@ def _query(namesrv: str, id: str, topic: str, group: str | None, client: str | N
 
     async def run() -> None:
         import trimq
-        from trimq.client.admin import UNTRACKABLE
+        from trimq.admin.messages import UNTRACKABLE
 
         async with trimq.connect(namesrv) as mq:
             found = await _one(mq, id, topic)

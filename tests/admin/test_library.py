@@ -1,0 +1,165 @@
+"""`mq.admin` against two replica groups in memory."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from datetime import timedelta
+
+import pytest
+import trio
+
+import trimq
+from tests.cli.site import open_site
+from tests.client.conftest import broker
+from trimq.admin.accounts import rights_of
+from trimq.admin.session import ChangeFailed
+from trimq.admin.topics import Retention
+from trimq.errors import BadRequest, Denied, NoRoute
+
+__all__ = ["broker"]
+
+
+async def everything(admin):
+    """The names of all topics and consumer groups."""
+    return {each.name for each in (*await admin.list_topics(system=True), *await admin.list_groups(system=True))}
+
+
+@pytest.mark.trio
+async def test_topics_groups_and_brokers(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
+        admin = mq.admin
+        assert [(each.name, each.queues) for each in await admin.list_topics()] == [("T", 2)]
+        details = await admin.describe_topic("T")
+        assert (details.messages, details.readers, (await admin.topic_totals())["T"].messages) == (4, ["g"], 4)
+        await admin.set_retention("T", age="2d")
+        assert [each.changes for each in await admin.update_topic("T", queues=2)] == [{"queues": (1, 2)}] * 2
+        info = await admin.topic_info("T")
+        assert (info.queues, info.retention) == (4, Retention("2d", None))
+        with pytest.raises(ChangeFailed):
+            await admin.update_topic("absent", queues=2)
+
+        await admin.update_group("g", max_retries=3)
+        assert [(each.name, each.max_retries, each.enabled) for each in await admin.list_groups()] == [("g", 3, True)]
+        with pytest.raises(NoRoute, match="not known"):
+            await admin.update_group("absent", enabled=False, create=False)
+        lag = await admin.lag("g")
+        assert (lag.messages, lag.topics, (await admin.all_lags())["g"].messages) == (2, ["T"], 2)
+        assert sum(each.moves for each in await admin.preview_reset("g", "T", trimq.Start.FIRST)) == -2
+
+        assert [list(node.stats) for node in await admin.nodes()].count(["broker-a"]) == 3
+        (before,) = await admin.replica_groups("broker-a")
+        await admin.transfer_leader("broker-a")
+        assert [each.remark for each in await admin.purge_topic("T")] == ["2 messages deleted"] * 2
+        assert (await admin.replica_groups("broker-a"))[0].leader != before.leader
+
+        await admin.delete_group("g")
+        await admin.delete_topic("T")
+        assert not {"g", "T", "%DLQ%g", "%RETRY%g"} & await everything(admin)
+        with pytest.raises(NoRoute, match="there is no topic T"):
+            await admin.delete_topic("T")
+
+
+@pytest.mark.trio
+async def test_pages_cover_a_topic_once_in_either_direction(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq, mq.producer() as producer:
+        await mq.admin.create_topic("P", queues=2)
+        await trio.sleep(1)
+        queues = (await mq.admin.route("P")).write_queues
+        bodies = [b"%03d" % number for number in range(60)]
+        for number, body in enumerate(bodies):  # most go to one queue
+            await producer.send(trimq.Message(topic="P", body=body), queue=queues[number % 4 if number % 3 == 0 else 0])
+            await trio.sleep(0.01)
+
+        async def pages(**options):
+            found, cursor = [], ""
+            while True:
+                page = await mq.admin.browse("P", limit=7, cursor=cursor, **options)
+                found += [each.body for each in page.messages]
+                if not (cursor := page.cursor):
+                    return found
+
+        assert await pages() == bodies[::-1]
+        assert await pages(contains=b"5") == [each for each in bodies[::-1] if b"5" in each]
+        oldest = await mq.admin.message_at(queues[0], 0)
+        assert await pages(since=oldest.stored_at - timedelta(seconds=1)) == bodies
+        first = await mq.admin.browse("P", limit=7)
+        await mq.send("P", b"new")
+        assert (await mq.admin.browse("P", limit=1, cursor=first.cursor)).messages[0].body == bodies[-8]
+        assert [each.body for each in (await mq.admin.browse("P", newer_than=first.ends)).messages] == [b"new"]
+        with pytest.raises(BadRequest, match="cursor"):
+            await mq.admin.browse("P", cursor="page two")
+
+
+@pytest.mark.trio
+async def test_dead_letters_are_counted_and_leave_nothing_behind(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
+        admin, before = mq.admin, await everything(mq.admin)
+        await site.succeed("admin dlq list -g g")
+        assert [(each.group, each.total, each.open) for each in await admin.dead_letter_queues()] == [("g", 2, 2)]
+        newest, _ = (await admin.browse_dead_letters("g")).letters
+        assert await everything(admin) == before
+
+        await site.succeed(f"admin dlq redrive -g g -i {newest.id}")
+        (reason,) = (await admin.dead_letter_reasons("g")).reasons
+        assert (reason.total, reason.open, reason.example_id) == (2, 1, newest.id)
+        assert not (await admin.dead_letter_reasons("g", limit=1)).complete
+        assert len((await admin.browse_dead_letters("g", only_open=True)).letters) == 1
+        await site.succeed("admin dlq redrive -g g --all")
+        assert [(each.total, each.open) for each in await admin.dead_letter_queues("g")] == [(2, 0)]
+        assert await everything(admin) - before == {"TRIMQ_REDRIVE_g"}  # the record of what was redriven
+        assert [each.name for each in await admin.list_groups()] == ["g"]
+        await admin.delete_group("g")
+        assert await everything(admin) == before - {"g", "%RETRY%g", "%DLQ%g"}
+
+
+@pytest.mark.trio
+async def test_accounts(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
+        admin = mq.admin
+        await admin.create_account("root", admin=True)
+        secret = await admin.create_account("shop", rights=rights_of(send=["T"]))
+        _, shop = await admin.accounts()
+        assert ([str(rule) for rule in shop.rules], shop.brokers) == (["Pub Topic:T"], ["broker-a", "broker-b"])
+        async with site.connect({"TRIMQ_USER": "shop", "TRIMQ_SECRET": secret}) as other:
+            await other.send("T", b"x")
+            with pytest.raises(ChangeFailed) as refused:
+                await other.admin.delete_account("root")
+            assert isinstance(refused.value.cause, Denied)
+        await admin.revoke("shop", rights_of(send=["T"]))
+        assert [each.allowed for each in await admin.check_access("shop", "send", "T")] == [False, False]
+        await admin.delete_account("shop")
+        assert await admin.account("shop") is None
+        assert "shop" in (await admin.audit("root"))[0].what
+
+
+@pytest.mark.trio
+async def test_partial_results_name_the_gap_and_changes_still_fail(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
+        await site.lose_group()
+        with pytest.raises(NoRoute, match="broker-a is down"):
+            await mq.admin.lag("g")
+        async with mq.admin.session.partial_results() as gaps:
+            assert (await mq.admin.lag("g")).messages == 1
+            assert (await mq.admin.describe_topic("T")).messages == 2
+            with pytest.raises(NoRoute, match="broker-a is down"):
+                await mq.admin.delete_topic("T")
+            with pytest.raises(ChangeFailed, match="done in broker-b, but not in broker-a"):
+                await mq.admin.update_group("g", enabled=False)
+        assert "broker-a" in gaps
+
+
+def test_a_send_does_not_load_the_library_and_asyncio_can_use_it(broker):
+    program = f"""
+import asyncio, sys, trimq
+async def main():
+    async with trimq.connect({broker.namesrv!r}) as mq:
+        await mq.send("loaded", b"x")
+        print([name for name in sys.modules if name.startswith(("trimq.admin", "broker", "raft", "namesrv"))])
+        print((await mq.admin.describe_topic("loaded")).messages, len(await mq.admin.delete_topic("loaded")))
+        await mq.admin.diagnose()
+asyncio.run(main())
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
+    assert done.stdout.splitlines() == ["[]", "1 1"], done.stderr
+    assert done.returncode == 0, done.stderr

@@ -1,0 +1,96 @@
+"""Connects the admin library to a client: `AdminBase` is the state that all parts of `Admin` share."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TypeVar
+
+from trimq.admin.session import Session, optional
+from trimq.client.connection import Instance, refusal
+from trimq.errors import BadRequest, Denied, NoRoute, group_is_down
+from trimq.wire.body.route import ClusterInfo
+from trimq.wire.codes import ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.paging import all_pages, starts_paging
+
+__all__ = ["AdminBase", "ClientSession"]
+
+T = TypeVar("T")
+
+
+class ClientSession(Session):
+    """A session over a client's routes. A request to a replica group is retried through elections until the client's
+    deadline, and a refusal is raised as the error that fits it (`Denied`, `BadRequest`, ...)."""
+
+    follows_leaders = True
+
+    def __init__(self, instance: Instance) -> None:
+        super().__init__(instance.remoting, "")
+        self._instance = instance
+        self._down: set[str] = set()
+
+    @property
+    def namesrvs(self) -> list[str]:
+        """Those that the client knows now: an address page may change them."""
+        return list(self._instance.namesrv.addresses)
+
+    async def _at_leader(self, group: str, command: Command, ok: Iterable[int]) -> Command:
+        with self._noting_outage(group):
+            unknown = group in self._down or not self._instance.targets(group)
+            if unknown and group in (await self.cluster()).missing:
+                raise group_is_down(group)
+            response = await self._instance.call(group, command)
+        if response.code in ok:
+            return response
+        if response.code == ResponseCode.INVALID_PARAMETER:
+            raise BadRequest(response.remark)
+        raise refusal(response, group)
+
+    async def request_namesrv(
+        self, code: int, ext: Mapping[str, str] | None = None, *, ok: Iterable[int] = (0,)
+    ) -> Command:
+        command, send = Command(code=code, ext=dict(ext or {})), self._instance.namesrv.request
+        response = await (all_pages(send, command) if starts_paging(command) else send(command))
+        if response.code not in ok:
+            raise refusal(response, "the name server")
+        return response
+
+    async def cluster(self, name: str | None = None, *, topic: str = "") -> ClusterInfo:
+        info = await super().cluster(name, topic=topic)
+        self._down = (self._down | info.missing.keys()) - info.brokerAddrTable.keys()
+        for group, broker in info.brokerAddrTable.items():
+            self._instance.routes.group(group).routed(dict(broker.brokerAddrs))
+        return info
+
+
+class AdminBase:
+    """`session` is how calls reach the cluster; by default through the client's routes."""
+
+    def __init__(self, instance: Instance, session: Session | None = None) -> None:
+        self._instance = instance
+        self._routed = ClientSession(instance)
+        """For calls that share routes and queues with the client, whatever `session` is."""
+        self.session = session or self._routed
+
+    async def _running_groups(self) -> list[str]:
+        return sorted((await self._routed.cluster()).brokerAddrTable)
+
+    async def _every_group(self, topic: str = "") -> list[str]:
+        """For a result that must be complete: raises `NoRoute` if a replica group is down, or there is none."""
+        await self._routed.require_all(topic=topic)
+        if groups := await self._running_groups():
+            return groups
+        raise NoRoute("no broker is registered", advice="start brokers, or check the name server's address")
+
+    async def _visible(self, found: list[T], what: str) -> list[T]:
+        """Brokers list only what the account has rights for, so without `look` an empty list proves nothing."""
+        if not found and self.session.logged_in:
+            for reason in filter(None, (await self.session.read_each(self.session.inspect_refusal)).values()):
+                with optional(what):
+                    raise Denied(f"no {what} is visible: {reason}")
+        return found
+
+    async def _groups_of(self, topic: str) -> list[str]:
+        """The replica groups that have a topic. Raises `NoRoute` if one is down."""
+        await self._routed.require_all(topic=topic)
+        return [group.name for group in (await self._instance.routes.whole(topic)).groups]

@@ -1,0 +1,482 @@
+"""Dead letters: look at them, send them again, one result each.
+
+A message that a consumer group gave up on lies in `%DLQ%group`. *Redriving* sends a copy with the same id to the retry
+topic of the group, so only this group gets it, as a first attempt; or to the original topic, for every group. The dead
+letter itself stays until retention takes it: what was redriven is remembered as consumer offsets of the group
+`TRIMQ_REDRIVE_<group>`, and as marks for letters that were chosen one by one. So "all" means all that were not redriven
+before, and an interrupted run goes on where it was.
+They are sent a few at once, more and more while it goes on; of the last few an interrupted run may send some again.
+
+    async with mq.admin.dead_letters("billing") as letters:
+        async for letter in letters.read():
+            print(letter.id, letter.topic, letter.attempts)
+        async for done in letters.redrive():
+            print(done.letter.id, done.ok)
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from datetime import datetime
+from functools import partial
+from typing import Literal
+
+from msgspec import to_builtins
+
+from trimq.admin.base import AdminBase
+from trimq.admin.consumers import put_group, redrive_group
+from trimq.admin.messages import read_page
+from trimq.admin.session import Session, in_parallel, optional
+from trimq.admin.topics import QueueRange, queue_offsets, queue_ranges, topic_table
+from trimq.client.connection import Instance
+from trimq.client.encoding import prepare_stored
+from trimq.client.model import Message, Queue, Receipt, Received, from_ms, to_ms
+from trimq.client.options import ProducerOptions, PullOptions
+from trimq.client.producer import Producer, open_producer
+from trimq.client.pull_consumer import PullConsumer, open_pull_consumer
+from trimq.client.requests import BrokerApi
+from trimq.client.retries import get_policy
+from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, TrimqError
+from trimq.logs import library_log
+from trimq.message.names import DLQ_PREFIX, QUARANTINE_GROUP, check_group, dlq_topic, retry_topic
+from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE
+from trimq.wire.body.base import decode_body, encode_body
+from trimq.wire.body.consumer_group import SubscriptionGroupConfig
+from trimq.wire.codes import RequestCode, ResponseCode
+
+__all__ = [
+    "Buried",
+    "DeadLetterAdmin",
+    "DeadLetterPage",
+    "DeadLetterQueue",
+    "DeadLetters",
+    "Edit",
+    "Reason",
+    "Reasons",
+    "Redriven",
+]
+
+log = library_log(__name__)
+
+PAGE = 64
+AT_ONCE_MAX = 256
+"""Letters that are under way at the same time."""
+AT_ONCE_BYTES = 4 << 20
+DAY_MS = 86_400_000
+
+
+@dataclass(frozen=True, slots=True)
+class Buried:
+    """One dead letter."""
+
+    id: str
+    topic: str
+    """The topic to which it was sent at first."""
+    queue: Queue
+    """Where the dead letter lies."""
+    offset: int
+    body: bytes
+    tag: str | None
+    keys: tuple[str, ...]
+    attempts: int
+    """How often its processing was tried."""
+    buried_at: datetime
+    born_at: datetime
+    flag: int
+    properties: Mapping[str, str]
+    """As stored, RocketMQ's own included."""
+    redriven: bool
+    """It was sent again before."""
+    reason: str = ""
+    """Why the group gave up: the text of `DeadLetter` or of the handler's last exception, else the broker's."""
+    error_type: str = ""
+    """The class of that exception."""
+    first_failed_at: datetime | None = None
+    """None if its earlier attempts were retried in place, by an ordered or a broadcast consumer."""
+
+
+Edit = Callable[[Buried], Buried]
+"""Changes what is sent again: body, tag, keys, properties of the returned value count. A changed body gets a new id."""
+
+
+@dataclass(frozen=True, slots=True)
+class Redriven:
+    """What became of one dead letter."""
+
+    letter: Buried
+    receipt: Receipt | None
+    error: TrimqError | None
+
+    @property
+    def ok(self) -> bool:
+        return self.error is None
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetterQueue:
+    """The number of a consumer group's dead letters."""
+
+    group: str
+    total: int
+    open: int
+    """Those that have not been redriven."""
+    last_ms: int
+    """When the newest was stored."""
+    last_day: int
+    """Those of the last 24 hours."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reason:
+    """The dead letters of one consumer group that have the same cause."""
+
+    error_type: str
+    reason: str
+    total: int
+    open: int
+    first_ms: int
+    last_ms: int
+    example_id: str
+    """The id of the newest."""
+
+
+@dataclass(frozen=True, slots=True)
+class Reasons:
+    """Dead letters grouped by cause, the most open ones first."""
+
+    reasons: Sequence[Reason]
+    complete: bool
+    """False if there are older dead letters than those counted."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetterPage:
+    """One page of `Admin.browse_dead_letters`; `cursor` and `scanned` are as in `MessagePage`."""
+
+    letters: Sequence[Buried]
+    cursor: str
+    scanned: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Progress:
+    """The offsets of one queue that were redriven: all below `done`, and those marked one by one."""
+
+    done: int = 0
+    marked: frozenset[int] = frozenset()
+
+    def __contains__(self, offset: int) -> bool:
+        return offset < self.done or offset in self.marked
+
+    def open_in(self, held: QueueRange) -> int:
+        first = min(max(held.first, self.done), held.end)
+        return held.end - first - sum(first <= offset < held.end for offset in self.marked)
+
+
+class DeadLetterAdmin(AdminBase):
+    """The calls of `Admin` for dead letters."""
+
+    def dead_letters(self, group: str) -> AbstractAsyncContextManager[DeadLetters]:
+        """A consumer group's dead letters, to read and to redrive, for the length of the block."""
+        return self._open_dead_letters(group)
+
+    @asynccontextmanager
+    async def _open_dead_letters(self, group: str) -> AsyncIterator[DeadLetters]:
+        """A topic without a route reads as empty, so first rule out an outage and a refused login."""
+        topic = dlq_topic(check_group(group))
+        groups = await self._every_group(topic)
+        if await self._instance.namesrv.route(topic) is None:
+            for name in groups:
+                await queue_offsets(self._routed, topic, name)
+        async with (
+            open_pull_consumer(self._instance, PullOptions()) as reader,
+            open_producer(self._instance, ProducerOptions(redrive_group(group), auto_batch=False)) as producer,
+        ):
+            yield DeadLetters(group, reader, producer, self._routed)
+
+    async def dead_letter_queues(self, group: str = "") -> list[DeadLetterQueue]:
+        """The counts of all consumer groups that have dead letters, or of one; the most recent first."""
+        at = await self._routed.leaders(topic=dlq_topic(group) if group else "")
+        groups = {check_group(group)} if group else set()
+        if not group:
+            for table in (await self._routed.read_each(partial(topic_table, self._routed), at)).values():
+                groups |= {it.removeprefix(DLQ_PREFIX) for it in table.topicConfigTable if it.startswith(DLQ_PREFIX)}
+            await self._visible(sorted(groups), "dead-letter topic")
+        api, yesterday = BrokerApi(self._instance), self._instance.clock.wall_ms() - DAY_MS
+
+        async def count(group: str) -> DeadLetterQueue:
+            queues = [each for each in await queue_ranges(self._routed, dlq_topic(group), at) if each.messages]
+            progress = await self._redriven(group, queues)
+            recent = [
+                each.end - await api.offset_at(each.queue, yesterday) for each in queues if each.last_ms > yesterday
+            ]
+            return DeadLetterQueue(
+                group,
+                sum(each.messages for each in queues),
+                sum(progress.get(each.queue, _Progress()).open_in(each) for each in queues),
+                max((each.last_ms for each in queues), default=0),
+                sum(recent),
+            )
+
+        found = await in_parallel(sorted(groups), count)
+        return sorted((each for each in found if each.total), key=lambda each: -each.last_ms)
+
+    async def _redriven(self, group: str, queues: Sequence[QueueRange]) -> dict[Queue, _Progress]:
+        found = {}
+        for each in queues:
+            with optional(f"redriven letters of {group}"):
+                found[each.queue] = await _progress(self._instance, self._routed, group, each.queue)
+        return found
+
+    async def browse_dead_letters(
+        self,
+        group: str,
+        *,
+        limit: int = 50,
+        contains: bytes = b"",
+        only_open: bool = False,
+        reason: tuple[str, str] | None = None,
+        cursor: str = "",
+    ) -> DeadLetterPage:
+        """A page of a consumer group's dead letters, the newest first. `reason` is an error type and a reason."""
+        topic = dlq_topic(check_group(group))
+        queues = await queue_ranges(self._routed, topic, await self._routed.leaders(topic=topic))
+        if not any(each.messages for each in queues):
+            return DeadLetterPage([], "", 0)
+        progress = await self._redriven(group, queues)
+
+        def letter(message: Received) -> Buried:
+            return _buried(message, redriven=message.offset in progress.get(message.queue, ()))
+
+        def matches(message: Received) -> bool:
+            it = letter(message)
+            return (
+                contains in it.body and reason in (None, (it.error_type, it.reason)) and not (only_open and it.redriven)
+            )
+
+        page = await read_page(self._instance, topic, matches, limit=limit, cursor=cursor)
+        return DeadLetterPage([letter(each) for each in page.messages], page.cursor, page.scanned)
+
+    async def dead_letter_reasons(self, group: str, *, limit: int = 10_000) -> Reasons:
+        """Group a consumer group's dead letters by cause. Only the newest `limit` are counted."""
+        found: dict[tuple[str, str], Reason] = {}
+        cursor = ""
+        while True:
+            page = await self.browse_dead_letters(group, limit=min(limit, AT_ONCE_MAX), cursor=cursor)
+            for it in page.letters:
+                key, at = (it.error_type, it.reason), to_ms(it.buried_at)
+                known = found.get(key) or Reason(*key, 0, 0, at, at, it.id)
+                found[key] = replace(known, total=known.total + 1, open=known.open + (not it.redriven), first_ms=at)
+            cursor, limit = page.cursor, limit - len(page.letters)
+            if not cursor or not limit:
+                return Reasons(sorted(found.values(), key=lambda each: (-each.open, -each.total)), not cursor)
+
+
+async def _progress(instance: Instance, session: Session, group: str, queue: Queue) -> _Progress:
+    try:
+        done = await BrokerApi(instance).committed(redrive_group(group), queue) or 0
+        return _Progress(done, await _marks(session, group, queue) or frozenset())
+    except BrokerError as error:
+        if error.code != ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
+            raise
+        return _Progress()  # nothing was ever redriven
+
+
+async def _marks(session: Session, group: str, queue: Queue, added: Sequence[int] = ()) -> frozenset[int] | None:
+    """The offsets that were redriven out of order, with these added. None if the broker keeps no marks."""
+    ext = {"consumerGroup": redrive_group(group), "topic": queue.topic, "queueId": str(queue.id)}
+    ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+    response = await session.request(queue.group, RequestCode.MARK_REDRIVEN, ext, encode_body(added), ok=ok)
+    return frozenset(decode_body(response.body, list[int])) if response.code == ResponseCode.SUCCESS else None
+
+
+class DeadLetters:
+    """The dead letters of one consumer group. Made by `Admin.dead_letters`, lives in its block."""
+
+    def __init__(self, group: str, reader: PullConsumer, producer: Producer, session: Session) -> None:
+        self.group = group
+        self._topic = dlq_topic(group)
+        self._reader = reader
+        self._producer = producer
+        self._session = session
+        self._instance = reader._instance
+        self._prepared: set[str] = set()
+
+    async def read(self, *, again: bool = True) -> AsyncGenerator[Buried, None]:
+        """All dead letters, oldest first in each replica group; `again=False` leaves out those that were redriven."""
+        reader = self._reader
+        for queue in await self._queues():
+            first, end = await reader.bounds(queue)
+            progress = await _progress(self._instance, self._session, self.group, queue)
+            at = first if again else max(first, progress.done)
+            while at < end:
+                batch = await reader.read(queue, at, max=PAGE, wait=0)
+                for message in batch.messages:
+                    redriven = message.offset in progress
+                    if message.offset < end and (again or not redriven):
+                        yield _buried(message, redriven=redriven)
+                if batch.next_offset <= at:
+                    break
+                at = batch.next_offset
+
+    async def find(self, id: str) -> Buried | None:
+        """The newest dead letter with this unique id."""
+        found: Buried | None = None
+        async for letter in self.read():
+            if letter.id == id:
+                found = letter
+        return found
+
+    async def find_all(self, ids: Sequence[str]) -> list[Buried]:
+        """The newest dead letter with each of these ids, once each. Raises `NoRoute` if one is missing."""
+        wanted = dict.fromkeys(ids)
+        found = {letter.id: letter async for letter in self.read() if letter.id in wanted}
+        if missing := [each for each in wanted if each not in found]:
+            raise NoRoute(f"{self.group} has no dead letter with the id {', '.join(missing)}")
+        return [found[each] for each in wanted]
+
+    async def at(self, queue: Queue, offset: int) -> Buried | None:
+        """The dead letter at an offset of one of the group's dead-letter queues."""
+        if queue in await self._queues():
+            for message in (await self._reader.read(queue, offset, max=1, wait=0)).messages:
+                if message.offset == offset:
+                    progress = await _progress(self._instance, self._session, self.group, queue)
+                    return _buried(message, redriven=offset in progress)
+        return None
+
+    async def redrive(
+        self,
+        letters: Sequence[Buried] | None = None,
+        *,
+        to: Literal["group", "topic"] = "group",
+        edit: Edit | None = None,
+        mark: bool = False,
+    ) -> AsyncIterator[Redriven]:
+        """Send dead letters again: these, or all that were not redriven before. One result each, as they come.
+
+        Letters that are named count as redriven afterwards only with `mark`.
+        A letter that cannot be sent gets its error and holds back the remembered progress, so that it is tried again.
+        Quarantined messages always go to their topic, since their group has no consumers.
+        """
+        if self.group == QUARANTINE_GROUP:
+            to = "topic"
+        failed: set[Queue] = set()
+        some: list[tuple[Buried, Buried]] = []
+        size, most = 0, 1  # whoever stops after the first result has sent one
+        async with aclosing(self.read(again=False) if letters is None else _each(letters)) as source:
+            async for letter in source:
+                some.append((letter, letter if edit is None else edit(letter)))
+                size += len(letter.body)
+                if len(some) >= most or size >= AT_ONCE_BYTES:
+                    for done in await self._redrive(some, to, failed, everything=letters is None, mark=mark):
+                        yield done
+                    some, size, most = [], 0, min(2 * most, AT_ONCE_MAX)
+        for done in await self._redrive(some, to, failed, everything=letters is None, mark=mark):
+            yield done
+
+    async def _redrive(
+        self, letters: Sequence[tuple[Buried, Buried]], to: str, failed: set[Queue], *, everything: bool, mark: bool
+    ) -> list[Redriven]:
+        """Send these at once, each as its second form, and remember which were sent."""
+        for name in (
+            sorted({letter.queue.group for letter, _ in letters} - self._prepared) if everything or mark else ()
+        ):
+            await self._create_redrive_group(name)
+        prepared = [self._outgoing(*each, to) for each in letters]
+        sent = iter(await self._producer.send_stored(each for each in prepared if not isinstance(each, BadRequest)))
+        receipts = [each if isinstance(each, BadRequest) else next(sent) for each in prepared]
+        reached: dict[Queue, int] = {}
+        out_of_order: dict[Queue, list[int]] = {}
+        results: list[Redriven] = []
+        for (letter, _), receipt in zip(letters, receipts, strict=True):
+            if isinstance(receipt, TrimqError):
+                failed.add(letter.queue)
+                results.append(Redriven(letter, None, receipt))
+                continue
+            if everything and letter.queue not in failed:
+                reached[letter.queue] = letter.offset + 1
+            elif everything or mark:
+                out_of_order.setdefault(letter.queue, []).append(letter.offset)
+            results.append(Redriven(letter, receipt, None))
+        for queue, offset in reached.items():
+            await BrokerApi(self._instance).commit(redrive_group(self.group), queue, offset, set_back=True)
+        for queue, offsets in out_of_order.items():
+            if await _marks(self._session, self.group, queue, offsets) is None:
+                log.warning("the broker cannot mark single dead letters as redriven", extra={"group": queue.group})
+        return results
+
+    def _outgoing(self, letter: Buried, sent: Buried, to: str) -> tuple[Message, str, Queue | None] | BadRequest:
+        properties = {
+            name: value for name, value in sent.properties.items() if name.encode(errors="replace") not in BROKER_OWNED
+        }
+        _put(properties, "TAGS", sent.tag)
+        _put(properties, "KEYS", " ".join(sent.keys))
+        topic, queue = letter.topic, None
+        has_origin = letter.topic != self._topic
+        if to == "group":
+            topic, queue = retry_topic(self.group), Queue(retry_topic(self.group), letter.queue.group, 0)
+            _put(properties, "RETRY_TOPIC", letter.topic if has_origin else None)
+        elif not has_origin:
+            advice = "redrive it to its group, or send it again with trimq send"
+            return BadRequest("the dead letter does not name the topic that it came from", advice=advice)
+        message = Message(topic=topic, body=sent.body, flag=sent.flag)
+        if sent.body == letter.body:
+            message = replace(message, id=letter.id)
+        properties["UNIQ_KEY"] = message.id
+        with suppress(BadRequest):
+            return message, prepare_stored({"ORIGIN_MESSAGE_ID": letter.id} | properties), queue
+        try:
+            return message, prepare_stored(properties), queue
+        except BadRequest as error:
+            return BadRequest(f"{error.message}; trimq admin dlq edit --set NAME= removes a property")
+
+    async def _queues(self) -> Sequence[Queue]:
+        try:
+            return await self._reader.queues(self._topic)
+        except NoRoute:
+            return ()  # there has never been a dead letter
+
+    async def _create_redrive_group(self, replica_group: str) -> None:
+        """For brokers that do not create a consumer group on its first use."""
+        name = redrive_group(self.group)
+        with suppress(Denied):  # only admins create groups by request; for others its first use does, or says why not
+            if await get_policy(self._instance, replica_group, name) is None:
+                config = SubscriptionGroupConfig(groupName=name, retryQueueNums=0)
+                await put_group(self._session, replica_group, to_builtins(config))
+        self._prepared.add(replica_group)
+
+
+async def _each(letters: Sequence[Buried]) -> AsyncGenerator[Buried, None]:
+    for letter in letters:
+        yield letter
+
+
+def _put(properties: dict[str, str], name: str, value: str | None) -> None:
+    if value:
+        properties[name] = value
+    else:
+        properties.pop(name, None)
+
+
+def _buried(message: Received, *, redriven: bool) -> Buried:
+    failed_ms = message.all_properties.get(FIRST_FAILURE, "")[:18]
+    return Buried(
+        message.id,
+        message.all_properties.get("RETRY_TOPIC", message.topic),
+        message.queue,
+        message.offset,
+        message.body,
+        message.tag,
+        tuple(message.keys),
+        message.attempt - 1,
+        message.stored_at,
+        message.born_at,
+        message.flag,
+        message.all_properties,
+        redriven,
+        message.all_properties.get(DLQ_REASON, ""),
+        message.all_properties.get(DLQ_ERROR_TYPE, ""),
+        from_ms(int(failed_ms)) if failed_ms.isdecimal() else None,
+    )

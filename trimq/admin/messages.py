@@ -1,0 +1,531 @@
+"""Messages: look them up by id, key or offset, page through a topic, track them, and list those that wait.
+
+An offset id names an address and a position in a log. The address may be gone, so every replica group is asked for that
+position, and the id of what it has there is compared. Unique ids and business keys are looked up in the key index of
+each replica group that has the topic.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import partial
+from heapq import heappop, heappush
+
+import anyio
+
+from trimq.admin.base import AdminBase
+from trimq.admin.consumers import connected, progress_at
+from trimq.admin.session import Session, in_parallel, leaders, optional
+from trimq.admin.topics import readers_of
+from trimq.client.connection import Instance, refusal
+from trimq.client.encoding import decode_records
+from trimq.client.model import Queue, Received, Tag, Timed, to_ms
+from trimq.client.options import PullOptions
+from trimq.client.pull_consumer import UNACKNOWLEDGED, PullConsumer, open_pull_consumer
+from trimq.client.requests import BrokerApi
+from trimq.errors import BadRequest, Denied, NoRoute, RecordError, TrimqError
+from trimq.message.ids import host_text, parse_offset_message_id
+from trimq.message.names import LOGICAL_GROUP, dlq_topic
+from trimq.message.properties import DLQ_REASON
+from trimq.message.record import unpack_records
+from trimq.message.trace import TRACE_TOPIC, Step, read_steps
+from trimq.wire.body.running import ConsumeDirectlyResult
+from trimq.wire.body.stats import ConsumerConnection, ConsumeStats, QueryConsumeQueue
+from trimq.wire.body.transactions import TransactionList
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.headers.pull import QueryMessageHeader, ViewMessageHeader, ViewMessageResponse
+
+__all__ = [
+    "UNTRACKABLE",
+    "IndexEntry",
+    "MessageAdmin",
+    "MessagePage",
+    "PendingTransaction",
+    "QueueIndex",
+    "Track",
+    "TrackKind",
+    "Transactions",
+    "known_queue",
+    "read_page",
+    "transactions_at",
+]
+
+FOREVER_MS = (1 << 63) - 1
+LIMIT_MAX = 64
+PAGE_MAX = 10_000
+SCAN_MAX = 5_000
+SCAN_S = 3.0
+"""A page ends early after so many messages that did not match, or after this time."""
+READ_MAX = 256
+GAP_MAX = 4096
+"""Offsets to step over at once where compaction has left no messages."""
+UNTRACKABLE = "its progress cannot be read: the topic has logical queues"
+_STEPS = {"Pub": 0, "SubBefore": 1, "SubAfter": 2}
+
+
+class TrackKind(enum.Enum):
+    """What became of a message in one consumer group; the names are mqadmin's."""
+
+    CONSUMED = "CONSUMED"
+    """The group's offset has passed it. The detail says so if it may be waiting for a retry instead."""
+    CONSUMED_BUT_FILTERED = "CONSUMED_BUT_FILTERED"
+    """Passed by: its tag is not among those subscribed."""
+    PULL = "PULL"
+    """Its members pull by hand: nobody but they can say."""
+    NOT_CONSUME_YET = "NOT_CONSUME_YET"
+    NOT_ONLINE = "NOT_ONLINE"
+    """Nobody of the group is connected, and its offset has not passed the message."""
+    CONSUME_BROADCASTING = "CONSUME_BROADCASTING"
+    """Every member reads for itself and keeps its own offset."""
+    DEAD_LETTER = "DEAD_LETTER"
+    """The group gave up on it; the detail is the reason. mqadmin has no such name, and says CONSUMED."""
+    UNKNOWN = "UNKNOWN"
+
+
+@dataclass(frozen=True, slots=True)
+class Track:
+    """One consumer group's part in a message's life."""
+
+    group: str
+    kind: TrackKind
+    detail: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class MessagePage:
+    """One page of `Admin.browse`. A search may return fewer messages than its limit although more follow."""
+
+    messages: Sequence[Received]
+    cursor: str
+    """Pass it to the next call; empty after the last page."""
+    scanned: int
+    """Messages that were examined, whether or not they matched."""
+    ends: Mapping[Queue, int]
+    """The ends of the queues at the time of the call, for `newer_than`."""
+
+
+@dataclass(frozen=True, slots=True)
+class PendingTransaction:
+    """A half message that its producer has neither committed nor rolled back."""
+
+    id: str
+    topic: str
+    producer_group: str
+    broker: str
+    begun_ms: int
+    checks: int
+    checked_ms: int
+
+
+@dataclass(frozen=True, slots=True)
+class Transactions:
+    """The number of undecided transactions, and the oldest of each replica group."""
+
+    open: int
+    oldest: Sequence[PendingTransaction]
+
+
+@dataclass(frozen=True, slots=True)
+class IndexEntry:
+    """A message's position and size in the log, and whether a consumer group's filter takes it."""
+
+    offset: int
+    position: int
+    bytes: int
+    tag_code: int
+    taken: bool
+
+
+@dataclass(frozen=True, slots=True)
+class QueueIndex:
+    """A part of a queue's index. The queue holds the offsets from `first` to before `end`."""
+
+    first: int
+    end: int
+    entries: Sequence[IndexEntry]
+
+
+class MessageAdmin(AdminBase):
+    """The calls of `Admin` for messages."""
+
+    async def browse(
+        self,
+        topic: str,
+        *,
+        queue: Queue | None = None,
+        limit: int = 50,
+        contains: bytes = b"",
+        since: datetime | None = None,
+        cursor: str = "",
+        newer_than: Mapping[Queue, int] | None = None,
+    ) -> MessagePage:
+        """A page of a topic or of one queue: the newest first or, with `since`, the oldest from that time on.
+
+        `contains` selects by body. For the next page, repeat the call with the page's `cursor`. Nothing is consumed.
+        """
+        if queue is None:
+            with optional(topic):
+                await self._routed.require_all(topic=topic)
+        return await read_page(
+            self._instance,
+            topic,
+            lambda message: contains in message.body,
+            queue=queue,
+            limit=limit,
+            since=since,
+            cursor=cursor,
+            newer_than=newer_than,
+        )
+
+    async def message_at(self, queue: Queue, offset: int) -> Received:
+        """The message at an offset. Raises `NoRoute` if there is none."""
+        async with open_pull_consumer(self._instance, PullOptions()) as reader:
+            first, end = await reader.bounds(await known_queue(reader, queue))
+            found = (await reader.read(queue, offset, max=1, wait=0)).messages if first <= offset < end else ()
+        if not found or found[0].offset != offset:
+            held = f"it holds offsets {first} to {end - 1}" if first < end else "it is empty"
+            raise NoRoute(f"{queue} has no message at {offset}", advice=held)
+        return found[0]
+
+    async def message(self, id: str, topic: str = "") -> Received | None:
+        """A message by its offset id, or with its topic by its unique id; None when it is not (or no longer) there.
+
+        An offset id works also when the broker whose address is in it is gone: its replica group has the message.
+        """
+        denied: Denied | None = None
+        try:
+            found = await self._by_offset_id(id)
+        except Denied as error:  # a unique id can look like an offset id
+            found, denied = None, error
+        if found is None and topic:
+            unique = await self._by_key(topic, id, unique=True, limit=1)
+            found = unique[0] if unique else None
+        if found is None and denied is not None:
+            raise denied
+        if found is None:
+            await self._every_group(topic)  # it may be in a group that is down
+        return found
+
+    async def find(
+        self,
+        topic: str,
+        key: str,
+        *,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        limit: int = 32,
+    ) -> Sequence[Received]:
+        """Messages with a business key (or this unique id), newest first, at most 64."""
+        return await self._by_key(topic, key, unique=False, since=since, until=until, limit=limit)
+
+    async def _by_offset_id(self, message_id: str) -> Received | None:
+        try:
+            host, position = parse_offset_message_id(message_id)
+            address = host_text(host)
+        except RecordError:
+            return None
+        denied: TrimqError | None = None
+        for name in await self._running_groups():
+            command = Command(code=RequestCode.VIEW_MESSAGE_BY_ID, ext=ViewMessageHeader(offset=position).to_ext())
+            response = await self._instance.call(name, command)
+            if response.code == ResponseCode.NO_PERMISSION:
+                denied = refusal(response, name)  # may be about another message at the same position: keep looking
+            elif response.code == ResponseCode.SUCCESS:
+                replicas = ViewMessageResponse.from_ext(response.ext).stored_at.split(";")
+                for message in _messages(response.body, name):
+                    if address in replicas or message.offset_id == message_id.upper():
+                        return message
+        if denied is not None:
+            raise denied
+        return None
+
+    async def _by_key(
+        self,
+        topic: str,
+        key: str,
+        *,
+        unique: bool,
+        since: datetime | None = None,
+        until: datetime | None = None,
+        limit: int = LIMIT_MAX,
+    ) -> Sequence[Received]:
+        if not key or not 0 < limit <= LIMIT_MAX:
+            raise BadRequest(f"key {key!r}, limit {limit}: a key is needed, and 1 to {LIMIT_MAX} messages")
+        header = QueryMessageHeader(
+            topic=topic,
+            key=key,
+            max_num=limit,
+            begin_timestamp=0 if since is None else to_ms(since),
+            end_timestamp=FOREVER_MS if until is None else to_ms(until),
+            unique_key=unique,
+        )
+        found: list[Received] = []
+        if not unique:  # one match is the whole result for a unique id
+            await self._instance.namesrv.require_all(topic)
+        for group in (await self._instance.routes.whole(topic)).groups:
+            ok = (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND)
+            response = await self._routed.request(group.name, RequestCode.QUERY_MESSAGE, header.to_ext(), ok=ok)
+            if response.code == ResponseCode.SUCCESS:
+                found += _messages(response.body, group.name)
+        exact = [message for message in found if key == message.id or (not unique and key in message.keys)]
+        return sorted(exact, key=lambda message: message.stored_ms, reverse=True)[:limit]
+
+    async def track(self, message: Received) -> Sequence[Track]:
+        """Who has consumed a message: one result per consumer group of its topic, as in `mqadmin queryMsgById`."""
+        at = await self._instance.routes.find_owner(message.queue)
+        return [
+            await self._track_of(group, message) for group in await readers_of(self._routed, message.queue.topic, at)
+        ]
+
+    async def _track_of(self, group: str, message: Received) -> Track:
+        try:
+            found = await self._by_key(dlq_topic(group), message.id, unique=True)
+        except NoRoute:
+            found = ()
+        except TrimqError as error:
+            track = await self._progress_of(group, message)
+            unchecked = f"or it is a dead letter: {error.message}"
+            return Track(group, track.kind, unchecked) if track.kind is TrackKind.CONSUMED else track
+        for letter in found:
+            if letter.topic == message.topic:
+                return Track(group, TrackKind.DEAD_LETTER, letter.all_properties.get(DLQ_REASON, ""))
+        return await self._progress_of(group, message)
+
+    async def _progress_of(self, group: str, message: Received) -> Track:
+        at = await self._instance.routes.find_owner(message.queue)
+        try:
+            consumers, _ = await connected(self._routed, group, at) or (None, "")
+            if consumers is not None and consumers.messageModel == "BROADCASTING":
+                return Track(group, TrackKind.CONSUME_BROADCASTING)
+            if consumers is not None and consumers.consumeType == "CONSUME_ACTIVELY":
+                return Track(group, TrackKind.PULL)
+            stats = await progress_at(self._routed, group, message.queue.topic, at)
+        except TrimqError as error:
+            return Track(group, TrackKind.UNKNOWN, error.message)
+        if stats is None:
+            return Track(group, TrackKind.UNKNOWN, f"{at} does not know the consumer group")
+        if (passed := _passed(stats, message)) is None:
+            return Track(group, TrackKind.UNKNOWN, UNTRACKABLE)
+        if passed and consumers is not None and _filtered(consumers, message):
+            return Track(group, TrackKind.CONSUMED_BUT_FILTERED)
+        if passed:
+            retries = sum(each.lag for each in stats.offsetTable.values() if each.origin == message.queue.topic)
+            return Track(
+                group, TrackKind.CONSUMED, f"or it failed, and waits for a retry ({retries} do)" if retries else ""
+            )
+        if consumers is None:
+            return Track(group, TrackKind.NOT_ONLINE)
+        return Track(group, TrackKind.NOT_CONSUME_YET)
+
+    async def trace(self, id: str, trace_topic: str = TRACE_TOPIC) -> Sequence[Step]:
+        """What the traces say of a message (by its unique id or a business key), in order of time; at most 64 trace
+        messages are looked at. Clients write them where they were told to (`trimq.connect(trace=True)`)."""
+        found = await self._by_key(trace_topic, id, unique=False)
+        steps = [step for message in found for step in read_steps(message.body)]
+        own = [step for step in steps if id == step.message_id or id in step.keys.split(" ")]
+        return sorted(own, key=lambda step: (step.at_ms, _STEPS.get(step.what, 1)))
+
+    async def consume_directly(self, group: str, client_id: str, message: Received) -> ConsumeDirectlyResult:
+        """Have one member of a consumer group process a message now, outside its queues and offsets.
+
+        Raises `BrokerError` when that member is not connected (1) or does not answer in time (207).
+        """
+        ext = {"consumerGroup": group, "clientId": client_id, "msgId": message.offset_id, "topic": message.queue.topic}
+        command = Command(code=RequestCode.CONSUME_MESSAGE_DIRECTLY, ext=ext)
+        response = await self._instance.call_once(await self._instance.routes.find_owner(message.queue), command)
+        if response.code != ResponseCode.SUCCESS:
+            raise refusal(response, message.queue.group)
+        return ConsumeDirectlyResult.from_json(response.body)
+
+    async def timers(self, topic: str | None = None, *, limit: int = 1_000) -> Sequence[Timed]:
+        """Messages that wait for their time, of one topic or of all, by due time; at most about `limit` per group."""
+        found: list[Timed] = []
+        for group in await self._every_group(topic or ""):
+            found += await BrokerApi(self._instance).timers(group, topic or "", limit)
+        return sorted(found, key=lambda each: each.due)
+
+    async def cancel_timer(self, timed: Timed) -> bool:
+        """Cancel one of them; False when it does not wait any more."""
+        return await BrokerApi(self._instance).recall(timed.group, timed.topic, timed.recall_handle, "")
+
+    async def cancel_timers(self, topic: str, ids: Sequence[str]) -> Sequence[bool]:
+        """Cancel messages by their ids, many at a time; False for each that does not wait (any more)."""
+        groups = await self._running_groups()
+        cancel = partial(BrokerApi(self._instance).recall_by_id, groups, topic)
+        cancelled = await in_parallel(ids, cancel)
+        if not all(cancelled):
+            await self._every_group(topic)  # the others may wait in a group that is down
+        return cancelled
+
+    async def transactions(self) -> Transactions:
+        """The undecided transactions. Apache's brokers do not list them."""
+        lists = await self.session.read_each(partial(transactions_at, self.session))
+        oldest = [
+            PendingTransaction(it.msgId, it.topic, it.producerGroup, broker, it.begunMs, it.checks, it.checkedMs)
+            for broker, listed in lists.items()
+            for it in listed.oldest
+        ]
+        return Transactions(sum(each.open for each in lists.values()), sorted(oldest, key=lambda it: it.begun_ms))
+
+    async def queue_index(self, queue: Queue, offset: int, count: int = 10, *, group: str = "") -> QueueIndex:
+        """The index entries of a queue from an offset on. `group` is the consumer group for `IndexEntry.taken`."""
+        ext = {"topic": queue.topic, "queueId": str(queue.id), "index": str(offset), "count": str(count)}
+        ext |= {"consumerGroup": group} if group else {}
+        (leader,) = (await leaders(self.session, None, queue.group)).items()
+        response = await self.session.request(
+            self.session.target(*leader),
+            RequestCode.QUERY_CONSUME_QUEUE,
+            ext,
+        )
+        index = QueryConsumeQueue.from_json(response.body)
+        entries = [
+            IndexEntry(at, unit.physicOffset, unit.physicSize, unit.tagsCode, unit.eval)
+            for at, unit in enumerate(index.queueData, max(offset, index.minQueueIndex))
+        ]
+        return QueueIndex(index.minQueueIndex, index.maxQueueIndex, entries)
+
+
+async def transactions_at(session: Session, address: str) -> TransactionList:
+    return TransactionList.from_json((await session.request(address, RequestCode.LIST_TRANSACTIONS)).body)
+
+
+async def known_queue(reader: PullConsumer, queue: Queue) -> Queue:
+    """Raises `NoRoute` if its topic has no such queue."""
+    if queue not in await reader.queues(queue.topic):
+        raise NoRoute(f"there is no queue {queue}", advice=f"trimq admin topicStatus -t {queue.topic} shows all")
+    return queue
+
+
+@dataclass(slots=True)
+class _Scan:
+    """Reads the offsets from `first` to before `end` of one queue in either direction."""
+
+    queue: Queue
+    first: int
+    end: int
+    forward: bool
+    step: int
+    buffer: deque[Received] = field(default_factory=deque)
+
+    async def fill(self, reader: PullConsumer, deadline: float) -> None:
+        """Read until a message is buffered, the range is exhausted or the time is up; at least once."""
+        while not self.buffer and self.first < self.end:
+            at = start = self.first if self.forward else max(self.first, self.end - self.step)
+            stop = min(self.end, start + self.step)
+            found: list[Received] = []
+            while at < stop:
+                batch = await reader.read(self.queue, at, max=min(stop - at, READ_MAX), wait=0)
+                found += [message for message in batch.messages if message.offset < stop]
+                at = batch.next_offset if batch.next_offset > at else stop
+            self.buffer.extend(found if self.forward else reversed(found))
+            self.first, self.end = (stop, self.end) if self.forward else (self.first, start)
+            self.step = min(2 * self.step, READ_MAX if found else GAP_MAX)
+            if anyio.current_time() >= deadline:
+                return
+
+    @property
+    def stalled(self) -> bool:
+        """Its next message is unknown, so no other queue's message may be taken either."""
+        return not self.buffer and self.first < self.end
+
+    @property
+    def position(self) -> int:
+        """Where the next page starts."""
+        if self.buffer:
+            return self.buffer[0].offset + (not self.forward)
+        return self.first if self.forward else self.end
+
+
+async def read_page(
+    instance: Instance,
+    topic: str,
+    matches: Callable[[Received], bool],
+    *,
+    limit: int,
+    cursor: str,
+    queue: Queue | None = None,
+    since: datetime | None = None,
+    newer_than: Mapping[Queue, int] | None = None,
+) -> MessagePage:
+    """Merge a topic's queues by store time. The cursor lists the position in each queue that has more."""
+    if not 0 < limit <= PAGE_MAX:
+        raise BadRequest(f"limit={limit}: 1 to {PAGE_MAX} are possible")
+    positions, forward = _read_cursor(topic, cursor), since is not None
+    deadline = anyio.current_time() + SCAN_S
+    ends: dict[Queue, int] = {}
+    async with open_pull_consumer(instance, PullOptions()) as reader:
+        queues = await reader.queues(topic) if queue is None else [await known_queue(reader, queue)]
+
+        async def begin(queue: Queue) -> _Scan:
+            first, end = await reader.bounds(queue)
+            ends[queue], first = end, max(first, (newer_than or {}).get(queue, 0))
+            if since is not None:
+                first = max(first, positions.get(queue, end) if cursor else await reader.offset_at(queue, since))
+            elif cursor:
+                end = min(end, positions.get(queue, 0))
+            scan = _Scan(queue, first, end, forward, step=min(READ_MAX, limit // len(queues) + 2))
+            await scan.fill(reader, deadline)
+            return scan
+
+        scans = await in_parallel(queues, begin)
+        heads: list[tuple[int, int]] = []
+        found: list[Received] = []
+        scanned, refilled = 0, range(len(scans))
+        while len(found) < limit and scanned - len(found) < SCAN_MAX:
+            for number in refilled:
+                if scans[number].buffer:
+                    heappush(heads, (scans[number].buffer[0].stored_ms * (1 if forward else -1), number))
+            if not heads or any(scans[number].stalled for number in refilled):
+                break
+            _, number = heappop(heads)
+            scanned, refilled = scanned + 1, range(number, number + 1)
+            if matches(message := scans[number].buffer.popleft()):
+                found.append(message)
+            if anyio.current_time() < deadline:
+                await scans[number].fill(reader, deadline)
+    left = [f"{it.queue.group}:{it.queue.id}@{it.position}" for it in scans if it.buffer or it.stalled]
+    return MessagePage(found, ",".join(left), scanned, ends)
+
+
+def _read_cursor(topic: str, cursor: str) -> dict[Queue, int]:
+    positions = {}
+    for part in cursor.split(",") if cursor else ():
+        if not (found := re.fullmatch(r"(.+):([0-9]{1,5})@([0-9]{1,18})", part)):
+            raise BadRequest(f"{cursor[:80]!r} is not the cursor of a page")
+        positions[Queue(topic, found[1], int(found[2]))] = int(found[3])
+    return positions
+
+
+def _messages(body: bytes, group: str) -> list[Received]:
+    found: list[Received] = []
+    at = 0
+    for record in unpack_records(body):
+        queue = Queue(record.topic.decode("utf-8", "replace"), group, record.queue_id)
+        found += decode_records(body[at : at + record.size], queue, Tag(), UNACKNOWLEDGED)
+        at += record.size
+    return found
+
+
+def _passed(stats: ConsumeStats, message: Received) -> bool | None:
+    queue = message.queue
+    for mq, offsets in stats.offsetTable.items():
+        if (mq.topic, mq.brokerName, mq.queueId) == (queue.topic, queue.group, queue.id):
+            return offsets.consumerOffset > message.offset
+        if mq.brokerName == LOGICAL_GROUP != queue.group:
+            return None  # found by id or key, it has the numbers of its physical queue
+    return False
+
+
+def _filtered(consumers: ConsumerConnection, message: Received) -> bool:
+    """Is the message one that the group's subscription leaves out? (Conditions are the broker's business.)"""
+    subscription = consumers.subscriptionTable.get(message.queue.topic)
+    if subscription is None or subscription.expressionType not in ("", "TAG"):
+        return False
+    wanted = Tag(subscription.subString).names
+    return bool(wanted) and message.tag not in wanted
