@@ -397,6 +397,8 @@ class BrokerConfig:
     permission: int = _key("brokerPermission", permission_parser(), 6)
     admin_allow: tuple[str, ...] = _key("adminAllowFrom", values.networks(), ())
     """Hosts and networks, besides this machine, that may change configuration or destroy data by request."""
+    proxy_from: tuple[str, ...] = _key("proxyProtocolFrom", values.networks(), ())
+    """Load balancers, whose connections begin with a PROXY header."""
     acl: bool = _key("aclEnable", values.boolean(), False)
     """Accounts are needed from the first start on. They are on in any case as soon as there is one."""
     authentication: bool = _key("authenticationEnabled", values.boolean(), False)

@@ -45,6 +45,7 @@ from trimq.grpc.calls import GrpcClients
 from trimq.remoting.address_page import fetch_addresses
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.gateway import Gateway, GatewayStatistics
+from trimq.remoting.proxy_protocol import ProxiedNetwork
 from trimq.remoting.server import Connection, RemotingServer, ServerLimits
 from trimq.remoting.tls import client_context
 from trimq.remoting.websocket import PORT_OFFSET
@@ -166,7 +167,7 @@ async def open_replica(
             tls.context()  # files that cannot be used stop the start
         grpc = GrpcClients()
         server = RemotingServer(front, limits=limits, tls=tls, grpc=grpc, screen=front.screen)
-        gated = _GatedNetwork(env.network, front.opened)
+        gated = _GatedNetwork(ProxiedNetwork(env.network, config.proxy_from), front.opened)
         port: int = await listeners.start(partial(server.serve, gated, config.bind_address, config.listen_port))
         opened = await open_listeners(listeners, gated, server, config, port)
         address = _address(config, port)

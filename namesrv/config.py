@@ -106,6 +106,8 @@ class NamesrvConfig:
     """Milliseconds between two looks for brokers that fell silent."""
     admin_allow_from: str = ""
     """Addresses and networks (`10.0.0.7;10.1.0.0/16`), besides this machine, that may change what clients are told."""
+    proxy_protocol_from: tuple[str, ...] = ()
+    """Load balancers, whose connections begin with a PROXY header."""
     addresses_by_network: tuple[Rule, ...] = ()
     """What clients of some networks are told instead of a broker's registered address. A trimq extension."""
     web_socket_enable: bool = True
@@ -155,6 +157,7 @@ _PARSERS: Mapping[str, Parser] = {
     "enable_all_topic_list": values.boolean(),
     "enable_topic_list": values.boolean(),
     "admin_allow_from": values.networks(),
+    "proxy_protocol_from": values.networks(),
     "addresses_by_network": RULES,
     "scan_not_active_broker_interval": values.integer(100, 60_000, unit="ms"),
     "web_socket_enable": values.boolean(),

@@ -31,6 +31,7 @@ from trimq.grpc.route import Routing
 from trimq.grpc.settings import SettingsOnly
 from trimq.remoting.client import RemotingClient, open_remoting_client
 from trimq.remoting.gateway import Gateway
+from trimq.remoting.proxy_protocol import ProxiedNetwork
 from trimq.remoting.request_limits import RequestLimits
 from trimq.remoting.server import Connection, RemotingServer, ServerLimits
 from trimq.remoting.websocket import PORT_OFFSET
@@ -195,6 +196,7 @@ async def serve_namesrv(
     settings cannot be read, `ValueError` when they are damaged.
     """
     server = NameServer(config, kv)
+    network = ProxiedNetwork(network, config.proxy_protocol_from)
     await server.load_kv()
     failure: OSError | None = None
     async with open_remoting_client(network) as brokers, trio.open_nursery() as nursery:

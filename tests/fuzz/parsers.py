@@ -61,6 +61,7 @@ from trimq.message.batch import BatchElement, encode_batch, iter_batch
 from trimq.message.model import decode_messages
 from trimq.message.record import body_crc, pack_record, properties_of, unpack_records
 from trimq.message.tags import parse_tags
+from trimq.remoting import proxy_protocol
 from trimq.remoting.address_page import fetch_addresses
 from trimq.remoting.client import split_addr
 from trimq.remoting.gateway import Gateway
@@ -546,6 +547,14 @@ def _websocket_samples() -> list[bytes]:
 _WEBSOCKET = _websocket_samples()
 
 
+def _proxy_header(data: bytes) -> None:
+    header = b""
+    while (missing := proxy_protocol.missing_bytes(header)) and len(header) < len(data):
+        header = data[: len(header) + missing]
+    if not missing:
+        proxy_protocol.parse_header(header)
+
+
 def _websocket(data: bytes) -> object:
     """Behind the handshake, where a `WSConnection` is this."""
     opened = Codec(cast(WSConnection, Connection(ConnectionType.SERVER)))
@@ -691,6 +700,13 @@ PARSERS: Mapping[str, Parser] = {
         (),
         [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0\0\0\x05\x01\x04\0\0\0\x01\x82\x86\x84\x41\x8a", *_HTTP],
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",),
+        share=20,
+    ),
+    "proxy headers": Parser(
+        _proxy_header,
+        (ProtocolError,),
+        [b"PROXY TCP6 ::1 ::2 1 2\r\n", proxy_protocol.V2 + b"\x21\x11\x00\x0c" + bytes(12)],
+        (b"\r\n", b" ", b"TCP4", b"UNKNOWN"),
         share=20,
     ),
     "websocket": Parser(_websocket, (), _WEBSOCKET[2:], share=7),

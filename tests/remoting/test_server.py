@@ -257,7 +257,7 @@ async def test_an_idle_connection_is_closed_after_its_time_and_an_active_one_is_
     [
         (b"\x16\x03\x01\x02\x00", "TLS"),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "HTTP/2 (gRPC)"),
-        (b"PROXY TCP4 1.1.1.1 2.2.2.2 1 2\r\n", "PROXY protocol"),
+        (b"PROXY TCP4 1.1.1.1 2.2.2.2 1 2\r\n", "PROXY protocol, from an address that is not in proxyProtocolFrom"),
         (b"GET / HTTP/1.1\r\n\r\n", "HTTP/1.1"),
         (b"\xde\xad\xbe\xef", "unknown protocol"),
     ],

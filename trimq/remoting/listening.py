@@ -8,6 +8,7 @@ machine is the permission. A request is local when it comes from a loopback addr
 was sent to (a tool on the server's own host that uses the registered address). Servers take further hosts and networks
 by name (`adminAllowFrom`), for operators who work from one known place. A WebSocket client is never local: through a
 reverse proxy everybody has the proxy's address, and in a browser on the server's own host it is some page that asks.
+Nor is the client of a load balancer, whose loopback address is that of another machine.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import trio
 
 from trimq.env import Network, StreamHandler, TaskStatus
 
-__all__ = ["BY_WEBSOCKET", "CROWDED_BYTES", "ServerLimits", "host_of", "is_local", "serve_streams"]
+__all__ = ["BY_PROXY", "BY_WEBSOCKET", "CROWDED_BYTES", "ServerLimits", "host_of", "is_local", "serve_streams"]
 
 
 MIB = 1024 * 1024
@@ -32,6 +33,8 @@ CROWDED_BYTES: Final = 4 * MIB
 
 BY_WEBSOCKET = "ws://"
 """Begins the address at which a WebSocket client reached us."""
+BY_PROXY = "proxy://"
+"""The same for a client of a load balancer (`trimq.remoting.proxy_protocol`)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -112,7 +115,7 @@ def is_local(peer: str, local: str, allowed: Sequence[str] = ()) -> bool:
         address = ipaddress.ip_address(host_of(peer))
     except ValueError:
         return False
-    if local.startswith(BY_WEBSOCKET):
+    if local.startswith((BY_WEBSOCKET, BY_PROXY)):
         return not address.is_loopback and any(address in ipaddress.ip_network(each) for each in allowed)
     if address.is_loopback or host_of(peer) == host_of(local):
         return True

@@ -19,7 +19,7 @@ class FirstBytes(Enum):
     REMOTING = "remoting protocol"
     TLS = "TLS"
     HTTP2 = "HTTP/2 (gRPC)"
-    PROXY = "PROXY protocol"
+    PROXY = "PROXY protocol, from an address that is not in proxyProtocolFrom"
     HTTP1 = "HTTP/1.1"
     UNKNOWN = "unknown protocol"
 
