@@ -2,8 +2,8 @@
 
     import trimq
 
-    async with trimq.connect("127.0.0.1:9876") as mq:
-        await mq.send("orders", b"...", tag="paid")
+    async with trimq.connect() as mq:
+        await mq.send("orders", {"id": 42}, tag="paid")
 
 Names are loaded when they are first used, so `import trimq` costs next to nothing. Programs without an event loop use
 `trimq.blocking`, which has the same names.
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from trimq.client.model import (
         Batch,
         DeadLetter,
+        InvalidBody,
         Message,
         Queue,
         Rebalance,
@@ -62,6 +63,7 @@ __all__ = [
     "ConsistentHash",
     "DeadLetter",
     "Exponential",
+    "InvalidBody",
     "Limits",
     "MachineRoomNearby",
     "Message",
@@ -94,6 +96,7 @@ _HOME = {
     "Batch": "trimq.client.model",
     "Client": "trimq.client.client",
     "DeadLetter": "trimq.client.model",
+    "InvalidBody": "trimq.client.model",
     "Message": "trimq.client.model",
     "Outcome": "trimq.client.transactions",
     "PopConsumer": "trimq.client.pop_consumer",

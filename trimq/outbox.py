@@ -60,6 +60,7 @@ from trimq.client.connection import Instance, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, batch_body, expiry, is_postponed, prepare, send_fields
 from trimq.client.model import Message, Queue, from_ms, to_ms
 from trimq.client.routes import pick_by_key
+from trimq.client.telemetry import carried
 from trimq.client.timing import open_background
 from trimq.errors import BadRequest, NoRoute, TrimqError
 from trimq.logs import library_log
@@ -235,7 +236,7 @@ def _encode_fields(message: Message) -> str:
         "order_key": message.order_key,
         "at": at,
         "delay_level": message.delay_level,
-        "properties": {**message.properties, **expires},
+        "properties": {**carried(), **message.properties, **expires},
         "flag": message.flag,
     }
     priority = {} if message.priority is None else {"priority": message.priority}  # 0 is one

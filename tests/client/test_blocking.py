@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import socket
 import threading
 from collections.abc import Callable
 from datetime import timedelta
@@ -10,8 +11,10 @@ from datetime import timedelta
 import pytest
 
 import trimq
+from tests.client.generate_blocking import generate
 from trimq import blocking
 from trimq.errors import NoRoute
+from trimq.standalone import BrokerThread
 
 Names = Callable[[str], str]
 
@@ -103,14 +106,63 @@ def test_positions_and_topics(namesrv: str, fresh: Names) -> None:
             mq.admin.route(fresh("missing"))
 
 
-def test_operators_calls_are_those_of_the_asynchronous_client() -> None:
-    def calls(admin: type) -> dict[str, list[str]]:
-        found = {name: each for name, each in vars(admin).items() if callable(each) and not name.startswith("_")}
-        return {name: list(inspect.signature(each).parameters) for name, each in found.items()}
+def test_the_generated_code_is_current() -> None:
+    for path, text in generate().items():
+        assert path.read_text("utf-8") == text, "run python -m tests.client.generate_blocking"
 
-    assert calls(blocking.Admin) == calls(trimq.Admin)
-    with blocking.connect("127.0.0.1:1", default_timeout=0.1) as mq, pytest.raises(trimq.errors.TrimqError):
-        mq.admin.find("orders", "42")
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "Admin",
+        "Client",
+        "PopConsumer",
+        "Producer",
+        "PullConsumer",
+        "PushConsumer",
+        "Received",
+        "SendStream",
+        "Table",
+        "Transaction",
+    ],
+)
+def test_every_call_is_there_and_those_that_wait_take_a_timeout(name: str) -> None:
+    for member, method in inspect.getmembers(getattr(trimq, name), inspect.isfunction):
+        if member.startswith("_") or member in ("of", "keep_invisible"):
+            continue
+        arguments = inspect.signature(getattr(getattr(blocking, name), member)).parameters
+        if inspect.iscoroutinefunction(method) or "Async" in str(inspect.signature(method).return_annotation):
+            assert "timeout" in arguments, member
+
+
+def test_a_timeout_ends_a_call_an_entry_and_a_step_of_an_iteration(mq: BrokerThread) -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        blocking.connect(f"127.0.0.1:{silent.getsockname()[1]}", default_timeout=600) as client,
+    ):
+        with pytest.raises((TimeoutError, NoRoute)):
+            client.admin.route("orders", timeout=0.05)
+        with pytest.raises((TimeoutError, NoRoute)), client.subscribe("orders", group="billing", timeout=0.05):
+            pass
+    with blocking.connect(mq.namesrv) as client, client.subscribe("orders", group="billing") as orders:
+        with pytest.raises(TimeoutError):
+            next(orders.changes(timeout=0.05))
+        assert set(orders.positions().values()) == {0}
+
+
+@pytest.mark.parametrize("kind", ["subscribe", "pop"])
+def test_stop_ends_run(mq: BrokerThread, kind: str) -> None:
+    seen = []
+
+    def handle(message: blocking.Received) -> None:
+        seen.append(message.json())
+        consumer.stop()
+
+    with blocking.connect(mq.namesrv) as client, getattr(client, kind)("orders", group="billing") as consumer:
+        consumer.run(handle, timeout=0.01)
+        client.send("orders", {"id": 42})
+        consumer.run(handle)
+    assert seen == [{"id": 42}]
 
 
 def test_a_table_is_a_mapping_that_follows_its_topic(namesrv: str, fresh: Names) -> None:

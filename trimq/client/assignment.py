@@ -136,6 +136,8 @@ class Assignment:
             return await self._api.find_topic(self._group, topic, self.topics[topic], create=create)
 
         routes = await side_by_side(find, self.topics, most=PARALLEL)
+        missing = [topic for topic, route in zip(self.topics, routes, strict=True) if route is None]
+        await self._api.warn_of_misspelt(self._group, [topic for topic in missing if topic != self.retry_topic])
         self._known_at_start = frozenset(queue for route in routes if route is not None for queue in route.read_queues)
 
     async def join(self) -> None:
@@ -284,9 +286,8 @@ class Assignment:
 
         async def take_up(queue: Queue) -> None:
             async with limiter:
-                with anyio.move_on_after(self._instance.default_timeout):  # not a deadline around the whole consumer
-                    if await self._take_up(queue):
-                        taken.append(queue)
+                if await self._take_up(queue):
+                    taken.append(queue)
 
         async with anyio.create_task_group() as tasks:
             for queue in queues:

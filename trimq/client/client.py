@@ -17,10 +17,11 @@ import ssl
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Unpack
 
 from trimq.client.connection import Instance, open_instance
-from trimq.client.model import Message, Receipt
+from trimq.client.mistakes import AsyncBlock, explains_missing_body
+from trimq.client.model import Message, MessageFields, Receipt
 from trimq.client.options import PopOptions, ProducerOptions, PullOptions, PushOptions, takes
 from trimq.client.pop_consumer import PopConsumer, open_pop_consumer
 from trimq.client.producer import Producer, open_producer
@@ -44,10 +45,11 @@ if TYPE_CHECKING:
     from trimq.admin.api import Admin
     from trimq.admin.history import Schedule
 
-__all__ = ["Client", "connect", "open_client"]
+__all__ = ["Client", "connect", "default_namesrv", "open_client"]
 
 NAMESRV_ADDR = "NAMESRV_ADDR"
 """RocketMQ's environment variable for name server addresses."""
+DEFAULT_NAMESRV = "127.0.0.1:9876"
 
 
 class Client:
@@ -65,62 +67,64 @@ class Client:
 
         return Admin(self.instance)
 
-    async def send(self, topic: str, body: bytes | str, /, **fields: Any) -> Receipt:  # Any: the fields of Message
-        """Store one message; `fields` are those of `Message` (`tag=`, `keys=`, `order_key=`, ...). Text is sent as
-        UTF-8.
+    @explains_missing_body
+    async def send(self, topic: str, body: object, /, **fields: Unpack[MessageFields]) -> Receipt:
+        """Store one message; `fields` are those of `Message` (`tag=`, `keys=`, `order_key=`, ...).
 
+        Bytes are sent as they are, text as UTF-8, and a dict, list, dataclass, or msgspec or pydantic model as JSON.
         Deadline and errors as `Producer.send`.
         """
-        data = body.encode() if isinstance(body, str) else body
-        return await self._sender.send(Message(topic=topic, body=data, **fields))
+        if type(body) is bytes and "content_type" not in fields:
+            return await self._sender.send(Message(topic=topic, body=body, **fields))  # type: ignore[misc]
+        return await self._sender.send(Message.of(topic, body, **fields))
 
     async def repeat(
-        self, topic: str, body: bytes | str, /, *, name: str, cron: str, zone: str = "UTC", **fields: Any
-    ) -> Schedule:  # Any: the fields of Message
+        self, topic: str, body: object, /, *, name: str, cron: str, zone: str = "UTC", **fields: Unpack[MessageFields]
+    ) -> Schedule:
         """Have the brokers send a message at the times of a cron expression, until `Admin.cancel_schedule`.
 
         A topic has one schedule of each `name`: call this at every start. `cron`: minute, hour, day, month, weekday, or
         with the second before them. `zone`: whose clocks are meant, such as `Europe/Berlin`. Raises `BadRequest`.
         """
-        message = Message(topic=topic, body=body.encode() if isinstance(body, str) else body, **fields)
+        message = Message.of(topic, body, **fields)
         return await self.admin.set_schedule(message, name, cron, zone)
 
-    async def request(self, topic: str, body: bytes | str, /, **fields: Any) -> Reply:  # Any: the fields of Message
+    @explains_missing_body
+    async def request(self, topic: str, body: object, /, **fields: Unpack[MessageFields]) -> Reply:
         """Send a message and wait for the reply of whoever consumes it (`Received.reply`).
 
         Ends at the caller's deadline, else after the client's default timeout, with `NoReply` (it may be processed all
         the same), or as `send` does.
         """
-        data = body.encode() if isinstance(body, str) else body
-        message = Message(topic=topic, body=data, **fields)
+        message = Message.of(topic, body, **fields)
         return await self.instance.feature(PendingReplies).request(self._sender.send, message)
 
     @takes(ProducerOptions)
     def producer(self, options: ProducerOptions) -> AbstractAsyncContextManager[Producer]:
         """A producer of its own."""
-        return open_producer(self.instance, options)
+        return AsyncBlock(open_producer(self.instance, options), "mq.producer", "producer")
 
     @takes(PushOptions)
     def subscribe(self, options: PushOptions) -> AbstractAsyncContextManager[PushConsumer]:
         """Join a consumer group and be handed its messages."""
-        return open_push_consumer(self.instance, options)
+        return AsyncBlock(open_push_consumer(self.instance, options), "mq.subscribe", "consumer")
 
     @takes(PopOptions)
     def pop(self, options: PopOptions) -> AbstractAsyncContextManager[PopConsumer]:
         """Take messages one by one, shared with all others who pop for this consumer group.
 
-        Needs brokers of ours, or RocketMQ 5.
+        Needs trimq's brokers, or RocketMQ 5.
         """
-        return open_pop_consumer(self.instance, options)
+        return AsyncBlock(open_pop_consumer(self.instance, options), "mq.pop", "consumer")
 
     @takes(PullOptions)
     def pull(self, options: PullOptions) -> AbstractAsyncContextManager[PullConsumer]:
         """Read queues by hand."""
-        return open_pull_consumer(self.instance, options)
+        return AsyncBlock(open_pull_consumer(self.instance, options), "mq.pull", "consumer")
 
     def table(self, topic: str) -> AbstractAsyncContextManager[Table]:
         """The newest value of each key of a compacted topic: read to its end on entry, then kept up to date."""
-        return open_table(self.instance, self._sender, topic)
+        return AsyncBlock(open_table(self.instance, self._sender, topic), "mq.table", "table")
 
 
 @asynccontextmanager
@@ -197,23 +201,21 @@ def connect(
 ) -> AbstractAsyncContextManager[Client]:
     """Open a client of the cluster that these name servers know.
 
-    `namesrv`: `host:port`, several separated by `;` or as a sequence; else the environment's NAMESRV_ADDR. With
-    `http://host:port/path`, a page that names them is read, and again every two minutes. With
-    `ws://host:port`, the name server's WebSocket gateway (its port + 4), brokers are reached through theirs too.
-    Connections are made when they are first needed. `default_timeout`: seconds that a call may take where the caller
-    set no deadline. `client_id` must differ between clients; by default it is made of host, process id and chance.
-    `trace`: write who sent and who got each message to RocketMQ's trace topic, or to the topic named; never slows a
-    send. `user` and `secret`: the account with which requests are signed; else the environment's TRIMQ_USER and
-    TRIMQ_SECRET, else none. `tls`: encrypt, and check servers against the authority in this file, or with True those of
-    the system; else the environment's TRIMQ_CA, else plain text.
+    `namesrv`: `host:port`, several separated by `;` or as a sequence; by default NAMESRV_ADDR, or else 127.0.0.1:9876.
+    `http://host:port/path` is a page that lists them, read again every two minutes. With `ws://host:port`, the name
+    server's WebSocket gateway (its port + 4), brokers are reached through theirs too. Connections open on first use.
 
-    Raises `NoRoute` on entry when there is no address.
+    `default_timeout`: seconds that a call may take if the caller set no deadline. `client_id` must be unique; by
+    default it is made of host, process id and a random part. `trace`: write message traces to RocketMQ's trace topic,
+    or to the named topic. `user` and `secret`: the account that signs requests; by default TRIMQ_USER and TRIMQ_SECRET.
+    `tls`: encrypt, and verify servers against the CA in this file, or with True the system's; by default TRIMQ_CA, or
+    else plain text.
     """
     rng = random.Random()
     if client_id is None:
         client_id = f"{socket.gethostname()}@{os.getpid()}#{rng.getrandbits(48):012x}"
-    return open_client(
-        os.environ.get(NAMESRV_ADDR, "") if namesrv is None else namesrv,
+    opening = open_client(
+        default_namesrv() if namesrv is None else namesrv,
         AnyioNetwork(),
         SystemClock(),
         rng,
@@ -223,3 +225,9 @@ def connect(
         credentials=credentials_of(user, secret, os.environ),
         tls=tls_of(tls, os.environ),
     )
+    return AsyncBlock(opening, "trimq.connect", "mq")
+
+
+def default_namesrv() -> str:
+    """The address that `connect` uses when it is given none."""
+    return os.environ.get(NAMESRV_ADDR) or DEFAULT_NAMESRV

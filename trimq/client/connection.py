@@ -510,32 +510,27 @@ async def open_instance(
 
     # Routes and leader hints hold plain addresses: a client that came by WebSocket goes on by WebSocket.
     gateways = namesrv[0].startswith(SCHEMES)
-    shield = anyio.CancelScope(shield=True)
     ready = anyio.Event()
 
     async def host() -> None:
         nonlocal instance
-        with shield:
-            async with (
-                open_remoting_client(
-                    network, on_request=on_request, through_gateways=gateways, credentials=credentials, tls=tls
-                ) as remoting,
-                anyio.create_task_group() as tasks,
-            ):
-                instance = Instance(namesrv, remoting, clock, rng, tasks, client_id, default_timeout)
-                tasks.start_soon(instance._send_heartbeats)
-                if page:
-                    tasks.start_soon(_follow_page, page, network, instance.namesrv)
-                tasks.start_soon(instance.routes.run)
-                tasks.start_soon(instance.links.run)
-                ready.set()
-                await anyio.sleep_forever()
+        async with (
+            open_remoting_client(
+                network, on_request=on_request, through_gateways=gateways, credentials=credentials, tls=tls
+            ) as remoting,
+            anyio.create_task_group() as tasks,
+        ):
+            instance = Instance(namesrv, remoting, clock, rng, tasks, client_id, default_timeout)
+            tasks.start_soon(instance._send_heartbeats)
+            if page:
+                tasks.start_soon(_follow_page, page, network, instance.namesrv)
+            tasks.start_soon(instance.routes.run)
+            tasks.start_soon(instance.links.run)
+            ready.set()
+            await anyio.sleep_forever()
 
     async with open_background() as background:
         background.start_soon(host)
-        try:
-            await ready.wait()
-            assert instance is not None
-            yield instance
-        finally:
-            shield.cancel()
+        await ready.wait()
+        assert instance is not None
+        yield instance

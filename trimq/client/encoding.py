@@ -85,7 +85,7 @@ def prepare(
     if not isinstance(body, bytes):
         raise BadRequest(
             f"the body is {type(body).__name__}, not bytes",
-            advice="encode it: text.encode(), json.dumps(value).encode()",
+            advice="Message.of(topic, body) encodes text and objects",
         )
     postponed = is_postponed(message)
     try:

@@ -26,16 +26,20 @@ its own: one that takes any arguments and hands them on costs as much again.
 from __future__ import annotations
 
 import random
+import sys
+from codecs import BOM_UTF8
 from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
 from datetime import UTC, datetime, timedelta
 from enum import Enum, IntEnum
 from functools import wraps
+from operator import attrgetter
 from types import TracebackType
-from typing import Any, Protocol, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, Self, TypeAlias, TypedDict, TypeVar, Unpack, overload
 
+from trimq.client.bodies import CONTENT_TYPE, decoder, encode
 from trimq.client.callbacks import report_failure, report_recovery
-from trimq.client.telemetry import attach, detach
+from trimq.client.telemetry import API, Operation, begin_processing
 from trimq.errors import BadRequest
 from trimq.logs import library_log
 from trimq.message.ids import IdSource, host_text, new_message_id, set_default_source
@@ -45,9 +49,12 @@ from trimq.remoting.system import SystemClock
 
 __all__ = [
     "Batch",
+    "BodyReader",
     "DeadLetter",
     "Filter",
+    "InvalidBody",
     "Message",
+    "MessageFields",
     "MessageOwner",
     "Position",
     "Queue",
@@ -159,9 +166,66 @@ class Receipt:
     """Of a message with `delay` or `at`: what `Producer.recall` needs to cancel it."""
 
 
+class BodyReader:
+    """Decodes the `body` of the class that inherits it."""
+
+    __slots__ = ()
+
+    if TYPE_CHECKING:
+
+        @property
+        def _bytes(self) -> bytes: ...
+
+    else:
+        _bytes = property(attrgetter("body"))
+
+    @property
+    def text(self) -> str:
+        """The body as UTF-8 text. Raises `InvalidBody`."""
+        try:
+            return self._bytes.decode()
+        except UnicodeDecodeError as error:
+            raise InvalidBody(f"not a str: {error}") from error
+
+    @overload
+    def json(self, type: type[T], /) -> T: ...
+
+    @overload
+    def json(self, type: Any = ..., /) -> Any: ...
+
+    def json(self, type: Any = Any, /) -> Any:
+        """Decode the body as JSON, and validate it as `type` if one is given. Raises `InvalidBody`.
+
+        `type` is a dataclass, a `TypedDict`, a msgspec or pydantic model, or an annotation such as `list[Order]`.
+        """
+        decode = decoder(type)
+        try:
+            return decode(self._bytes.removeprefix(BOM_UTF8))
+        except (ValueError, RecursionError) as error:
+            wanted = "JSON" if type is Any else f"a {getattr(type, '__name__', type)}"
+            raise InvalidBody(f"not {wanted}: {error}") from error
+
+
+class MessageFields(TypedDict, total=False):
+    """The keyword arguments of `Client.send`: the optional fields of `Message`, and a content type."""
+
+    tag: str | None
+    keys: Sequence[str]
+    order_key: str | None
+    delay: timedelta | None
+    at: datetime | None
+    delay_level: int | None
+    priority: int | None
+    ttl: timedelta | None
+    properties: Mapping[str, str]
+    id: str
+    flag: int
+    content_type: str | None
+
+
 @quick_init
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Message:
+class Message(BodyReader):
     """One message to send. Immutable; sending the *same object* twice stores it once (inside one replica group).
 
     `order_key`: messages with the same key go to the same queue and keep their order. At most one of `delay`, `at` and
@@ -196,6 +260,29 @@ class Message:
     """The replica group of its last atomic send, which a logical `_sent_to` does not name."""
     _carried: Mapping[str, str] | None = field(default=None, init=False, repr=False, compare=False)
     """Properties of RocketMQ's own that the library sends along (a request's number, say)."""
+
+    @staticmethod
+    def of(topic: str, body: object, /, **fields: Unpack[MessageFields]) -> Message:
+        """A message with any body that `Client.send` takes: bytes, text as UTF-8, or an object as JSON."""
+        given: object = topic
+        if isinstance(given, Message) or isinstance(body, Message):
+            raise BadRequest(
+                "this call takes a topic and a body, not a Message",
+                advice='write mq.send("orders", body, tag=...), or pass the Message to a producer from mq.producer()',
+            )
+        data, content_type = encode(body)
+        rest: dict[str, Any] = {**fields}
+        properties = rest.get("properties", {})
+        if explicit := rest.pop("content_type", None):
+            rest["properties"] = {**properties, CONTENT_TYPE: explicit}
+        elif content_type is not None:
+            rest["properties"] = {CONTENT_TYPE: content_type, **properties}
+        return Message(topic=topic, body=data, **rest)
+
+    @property
+    def content_type(self) -> str | None:
+        """The body's media type, if the sender gave one; `application/json` for an object."""
+        return self.properties.get(CONTENT_TYPE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,6 +363,10 @@ class DeadLetter(Exception):
         self.reason = reason
 
 
+class InvalidBody(DeadLetter, ValueError):
+    """A body cannot be decoded as requested. No retry can change that, so if uncaught it makes a dead letter."""
+
+
 class MessageOwner(Protocol):
     """Where a message came from and goes back to: the consumer that handed it out."""
 
@@ -317,8 +408,8 @@ class Received(Message):
     all_properties: dict[str, str] = field(repr=False)
     """Every property as stored, RocketMQ's own included."""
     _home: MessageOwner = field(repr=False, compare=False)
-    _context: object = field(default=None, init=False, repr=False, compare=False)
-    """The sender's telemetry context, while the message's block runs."""
+    _operation: Operation | None = field(default=None, init=False, repr=False, compare=False)
+    """The telemetry context and span, while the message's block runs."""
     _returned: bool = field(default=False, init=False, repr=False, compare=False)
     """It was retried, released or rejected, so the end of its block does not acknowledge it."""
 
@@ -381,20 +472,24 @@ class Received(Message):
         """Whether it is a request: somebody waits for `reply`."""
         return CORRELATION_ID in self.all_properties and REPLY_TO_CLIENT in self.all_properties
 
-    async def reply(
-        self, body: bytes | str, *, tag: str | None = None, properties: Mapping[str, str] | None = None
-    ) -> None:
+    async def reply(self, body: object, *, tag: str | None = None, properties: Mapping[str, str] | None = None) -> None:
         """Answer a request (`Client.request`): returns when the client that asked has the reply.
 
         Sent again until then, as long as the caller's deadline allows. Raises `BadRequest` when nobody waits for one,
         `BrokerError` when the client that asked is gone.
         """
-        data = body.encode() if isinstance(body, str) else body
-        await self._home.reply(self, data, tag, properties or {})
+        reply = Message.of(self.topic, body, properties=properties or {})
+        await self._home.reply(self, reply.body, tag, reply.properties)
+
+    def _begin_operation(self) -> Operation | None:
+        if API not in sys.modules:
+            return None
+        return begin_processing(self, self.all_properties, getattr(self._home, "consumer_group", ""), self.queue.id)
 
     async def __aenter__(self) -> Self:
         self._home.entered(self)
-        object.__setattr__(self, "_context", attach(self.all_properties))
+        if API in sys.modules:
+            object.__setattr__(self, "_operation", self._begin_operation())
         return self
 
     async def __aexit__(
@@ -427,7 +522,9 @@ class Received(Message):
                 return False  # cancelled, or the process is going down
             return True
         finally:
-            detach(self._context)
+            if self._operation is not None:
+                self._operation.end(None if isinstance(error, Suspend) else error)
+                object.__setattr__(self, "_operation", None)
             owner.left(self)
 
 

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import inspect
 import os
+import ssl
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import datetime
 from functools import wraps
 from math import inf
-from typing import Concatenate, Literal, ParamSpec, TypeVar
+from typing import Concatenate, Literal, ParamSpec, TypedDict, TypeVar
 
 from trimq.client.model import EVERYTHING, Filter, Sql, Start, Tag
 from trimq.client.transactions import Checker
@@ -27,12 +28,14 @@ from trimq.message.names import check_group, check_pattern, check_topic
 
 __all__ = [
     "DEFAULT_ATTEMPTS",
+    "ConnectOptions",
     "ConsumerOptions",
     "Limits",
     "PopOptions",
     "ProducerOptions",
     "PullOptions",
     "PushOptions",
+    "SendingOptions",
     "takes",
 ]
 
@@ -51,6 +54,27 @@ class _DefaultLimit(int):
 
 DEFAULT_ATTEMPTS: int = _DefaultLimit(16)
 """Applies unless the consumer group has a limit of its own."""
+
+
+class ConnectOptions(TypedDict, total=False):
+    """The keyword arguments of `trimq.connect`, for functions that pass them on."""
+
+    default_timeout: float
+    client_id: str | None
+    trace: bool | str
+    user: str | None
+    secret: str | None
+    tls: bool | str | ssl.SSLContext | None
+
+
+class SendingOptions(TypedDict, total=False):
+    """The keyword arguments of `Client.producer` other than `check`, for functions that pass them on."""
+
+    idempotent: bool
+    compress_over: int
+    compression: Literal["zlib", "lz4", "zstd"]
+    max_in_flight: int
+    auto_batch: bool
 
 
 @dataclass(frozen=True)

@@ -175,6 +175,10 @@ class Out:
         self._queued = False
         self._stored_in = popped.topic
 
+    @property
+    def consumer_group(self) -> str:
+        return self._all.group
+
     def entered(self, message: Received) -> None:
         self._all.in_process.enter(self, None)
 
@@ -457,9 +461,12 @@ class PopConsumer:
 
     async def _discover(self) -> None:
         """Find the topics, have a missing one created where that is allowed. Raises `NoRoute`, `BadRequest`."""
+        missing = []
         for topic, wanted in self._topics.items():
             self._instance.routes.want(topic)
-            await self._broker.find_topic(self.group, topic, wanted)
+            if await self._broker.find_topic(self.group, topic, wanted) is None:
+                missing.append(topic)
+        await self._broker.warn_of_misspelt(self.group, missing)
 
     async def _join(self) -> None:
         """Make the group known and ask from now on."""

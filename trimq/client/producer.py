@@ -21,6 +21,7 @@ deadlines have no timers: one task looks for those that have passed.
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -41,6 +42,7 @@ from trimq.client.partitioner import Partitioner, Partitioners
 from trimq.client.requests import BrokerApi
 from trimq.client.rerouting import Rerouter
 from trimq.client.sender import Sender, forget_queue
+from trimq.client.telemetry import API, begin_send, sending
 from trimq.client.timing import EventLoop, bounded_deadline, deadline_for
 from trimq.client.tracing import TRACE_GROUP, Tracer
 from trimq.client.transactions import Checks, Transaction
@@ -172,15 +174,26 @@ class Producer:
         Failovers, lost connections and refusals that pass are dealt with inside. Cancelled from outside: as at the
         deadline, but what is raised is the cancellation; sending the same `Message` again is safe then, too.
         """
-        outgoing = prepare(message, self._compress_over, self._compression)
-        partitioner = self._partitioners.known.get(message.topic)
-        if partitioner is None:
-            until = bounded_deadline(self._instance.default_timeout)
-            slot = await self._in_order(message.topic, partial(self._put_in, message, queue, outgoing, until=until))
-        else:
-            slot = self._put_in(message, queue, outgoing, partitioner)
-        await self._in_flight.wait_for(slot)
-        return _receipt(slot)
+        operation = None
+        if API in sys.modules and self.group != TRACE_GROUP:
+            operation = begin_send((message,), self._instance.client_id)
+        try:
+            outgoing = prepare(message, self._compress_over, self._compression)
+            partitioner = self._partitioners.known.get(message.topic)
+            if partitioner is None:
+                until = bounded_deadline(self._instance.default_timeout)
+                slot = await self._in_order(message.topic, partial(self._put_in, message, queue, outgoing, until=until))
+            else:
+                slot = self._put_in(message, queue, outgoing, partitioner)
+            await self._in_flight.wait_for(slot)
+            receipt = _receipt(slot)
+        except BaseException as error:
+            if operation is not None:
+                operation.end(error)
+            raise
+        if operation is not None:
+            operation.end()
+        return receipt
 
     async def send_batch(self, messages: Sequence[Message], /, *, queue: Queue | None = None) -> Sequence[Receipt]:
         """Store several messages of one topic in one queue, next to each other: all or none.
@@ -192,6 +205,10 @@ class Producer:
             return []
         if len(messages) == 1:
             return [await self.send(messages[0], queue=queue)]
+        with sending(messages, self._instance.client_id):
+            return await self._send_batch(messages, queue)
+
+    async def _send_batch(self, messages: Sequence[Message], queue: Queue | None) -> Sequence[Receipt]:
         head = messages[0]
         if any(message.topic != head.topic or message.order_key != head.order_key for message in messages):
             raise BadRequest("a batch has one topic and one order key")
@@ -229,6 +246,10 @@ class Producer:
         self._in_flight.check_open()
         if not messages:
             return []
+        with sending(messages, self._instance.client_id):
+            return await self._send_atomic(messages)
+
+    async def _send_atomic(self, messages: Sequence[Message]) -> Sequence[Receipt]:
         if any(map(is_postponed, messages)):
             raise BadRequest("an atomic send cannot be delayed")
         _check_no_priority(messages)
@@ -306,9 +327,10 @@ class Producer:
         return Transaction(self._instance, self.group, message, partial(self._send_half, message, queue))
 
     async def _send_half(self, message: Message, queue: Queue | None) -> Receipt:
-        slot = await self._admit(message, queue, half=True)
-        await self._in_flight.wait_for(slot)
-        return _receipt(slot)
+        with sending((message,), self._instance.client_id):
+            slot = await self._admit(message, queue, half=True)
+            await self._in_flight.wait_for(slot)
+            return _receipt(slot)
 
     async def send_stored(
         self, messages: Iterable[tuple[Message, str, Queue | None]], *, keep: Collection[bytes] = ()

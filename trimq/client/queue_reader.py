@@ -176,6 +176,10 @@ class QueueLease:
         self.leaving = False
         """Nothing more of it is handed out: its queue goes to somebody else."""
 
+    @property
+    def consumer_group(self) -> str:
+        return self.reader._consumer_group
+
     def entered(self, message: Received) -> None:
         self.sink.entered(message)
 

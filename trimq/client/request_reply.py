@@ -23,7 +23,7 @@ import anyio
 
 from trimq.client.connection import Instance, Links
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, prepare
-from trimq.client.model import Message, Receipt, Received
+from trimq.client.model import BodyReader, Message, Receipt, Received
 from trimq.client.timing import Backoff, bounded_deadline, deadline_for
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoReply, ProtocolError, TrimqError
 from trimq.message import properties
@@ -48,7 +48,7 @@ REACHABLE_S = 0.25
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class Reply(BodyReader):
     """The answer to a request."""
 
     body: bytes

@@ -18,6 +18,7 @@ import msgspec
 
 from trimq.client.connection import Instance, Link, refusal
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES
+from trimq.client.mistakes import similar_topic
 from trimq.client.model import Filter, Position, Queue, Sql, Start, Timed, from_ms, to_ms
 from trimq.client.routes import DEFAULT_TOPIC, PERM_READ, PERM_WRITE, Route
 from trimq.client.timing import deadline_for
@@ -61,6 +62,9 @@ __all__ = ["ANONYMOUS", "BrokerApi", "GroupPosition", "PopApi", "Popped", "Pulle
 
 
 log = library_log(__name__)
+
+SPELLING_CHECKS_MAX = 10
+"""Each compares one name with all topics of the cluster."""
 
 ANONYMOUS = "TRIMQ_PULL"
 """The consumer group named in pulls of whoever reads without one; it never commits."""
@@ -234,6 +238,24 @@ class BrokerApi:
         if route is not None and isinstance(wanted, Sql):
             await self.check_filter(consumer_group, route.groups[0].name, topic, wanted)
         return found
+
+    async def warn_of_misspelt(self, consumer_group: str, missing: Sequence[str]) -> None:
+        """Of the topics that did not exist when a consumer subscribed, report those that resemble another or are
+        still missing."""
+        if not missing:
+            return
+        try:
+            existing = set(await self._instance.namesrv.topics())
+        except TrimqError as error:
+            log.info("topics not listed", extra={"error": error})
+            return
+        others = sorted(existing.difference(missing))
+        for topic in missing[:SPELLING_CHECKS_MAX]:
+            facts = {"group": consumer_group}
+            if (similar := similar_topic(topic, others)) is not None:
+                log.warning("subscribed to %r, which did not exist: did you mean %r?", topic, similar, extra=facts)
+            elif topic not in existing:
+                log.warning("subscribed to %r, which does not exist: check the name, or create it", topic, extra=facts)
 
     async def create_missing(self, topic: str) -> Route | None:
         """Have an unknown topic created where that is allowed, and wait until the name server knows it there.

@@ -1,25 +1,38 @@
-"""OpenTelemetry's context travels with a message, as W3C `traceparent` and `tracestate` properties.
+"""OpenTelemetry: spans by the messaging conventions, and a context that travels in a message's properties.
 
-Nothing to switch on: where the application uses OpenTelemetry (its API is imported already), a send carries the context
-of the current span, and a message's block runs in the context that came with it, so that spans begun in a handler are
-children of the sender's. Applications without it pay one look into a dictionary per message.
+There is nothing to enable. If the application has imported OpenTelemetry's API, messages carry the current context; if
+it has also set a tracer provider, sending and processing are spans. Otherwise a message costs one dictionary lookup.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
-__all__ = ["attach", "carried", "detach"]
+if TYPE_CHECKING:
+    from opentelemetry.context import Context
+    from opentelemetry.trace import Span, Tracer
 
-_API = "opentelemetry.trace"
+__all__ = ["API", "Operation", "begin_processing", "begin_send", "carried", "sending"]
+
+API: Final = "opentelemetry.trace"
 _NONE: Mapping[str, str] = {}
+
+
+class _Message(Protocol):
+    @property
+    def topic(self) -> str: ...
+    @property
+    def id(self) -> str: ...
+    @property
+    def tag(self) -> str | None: ...
 
 
 def carried() -> Mapping[str, str]:
     """The properties that carry the current context; empty when there is none."""
-    if _API not in sys.modules:
+    if API not in sys.modules:
         return _NONE
     from opentelemetry.propagate import inject
 
@@ -28,19 +41,98 @@ def carried() -> Mapping[str, str]:
     return carrier
 
 
-def attach(properties: Mapping[str, str]) -> object:
-    """Enter the context that came with a message; give what is returned to `detach`. None: there was none."""
-    if "traceparent" not in properties or _API not in sys.modules:
+class Operation:
+    """Makes a context current, and a span within it, until `end` is called in the same task or thread."""
+
+    __slots__ = ("_span", "_token")
+
+    def __init__(self, parent: Context | None, span: Span | None) -> None:
+        from opentelemetry import context, trace
+
+        self._span = span
+        current = context.get_current() if parent is None else parent
+        self._token = context.attach(current if span is None else trace.set_span_in_context(span, current))
+
+    def end(self, error: BaseException | None = None) -> None:
+        from opentelemetry import context, trace
+
+        context.detach(self._token)
+        if self._span is None:
+            return
+        if isinstance(error, Exception):
+            self._span.set_attribute("error.type", type(error).__qualname__)
+            self._span.set_status(trace.Status(trace.StatusCode.ERROR, str(error)))
+            self._span.record_exception(error)
+        self._span.end()
+
+
+def _tracer() -> Tracer | None:
+    """None until the application sets a tracer provider."""
+    from opentelemetry import trace
+
+    provider = trace.get_tracer_provider()
+    if isinstance(provider, trace.ProxyTracerProvider | trace.NoOpTracerProvider):
         return None
-    import opentelemetry.context as context
+    return provider.get_tracer("trimq")
+
+
+def _attributes(operation: str, messages: Sequence[_Message]) -> dict[str, Any]:
+    head = messages[0]
+    found: dict[str, Any] = {
+        "messaging.system": "rocketmq",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": operation,
+    }
+    if all(message.topic == head.topic for message in messages):
+        found["messaging.destination.name"] = head.topic
+    if len(messages) > 1:
+        found["messaging.batch.message_count"] = len(messages)
+    else:
+        found["messaging.message.id"] = head.id
+        if head.tag:
+            found["messaging.rocketmq.message.tag"] = head.tag
+    return found
+
+
+def begin_send(messages: Sequence[_Message], client_id: str) -> Operation | None:
+    """Start the span whose context these messages will carry."""
+    if API not in sys.modules or (tracer := _tracer()) is None:
+        return None
+    from opentelemetry.trace import SpanKind
+
+    attributes = _attributes("send", messages) | {"messaging.client.id": client_id}
+    name = f"send {attributes.get('messaging.destination.name', '')}".rstrip()
+    return Operation(None, tracer.start_span(name, kind=SpanKind.PRODUCER, attributes=attributes))
+
+
+@contextmanager
+def sending(messages: Sequence[_Message], client_id: str) -> Iterator[None]:
+    """`begin_send` as a block, for calls that are not made once per message."""
+    operation = begin_send(messages, client_id)
+    failure: BaseException | None = None
+    try:
+        yield
+    except BaseException as error:
+        failure = error
+        raise
+    finally:
+        if operation is not None:
+            operation.end(failure)
+
+
+def begin_processing(message: _Message, properties: Mapping[str, str], group: str, queue_id: int) -> Operation | None:
+    """Enter the sender's context, and start a span that is both a child of the sender's and linked to it."""
+    from opentelemetry import context, trace
     from opentelemetry.propagate import extract
 
-    return context.attach(extract(properties))
-
-
-def detach(token: Any) -> None:  # Any: OpenTelemetry's own token
-    """Leave a context that `attach` entered."""
-    if token is not None:
-        import opentelemetry.context as context
-
-        context.detach(token)
+    senders = extract(properties, context.Context()) or None
+    tracer = _tracer()
+    if tracer is None:
+        return None if senders is None else Operation(senders, None)
+    attributes = _attributes("process", [message]) | {"messaging.destination.partition.id": str(queue_id)}
+    if group:
+        attributes["messaging.consumer.group.name"] = group
+    origin = trace.get_current_span(senders or context.Context()).get_span_context()
+    links = [trace.Link(origin)] if origin.is_valid else []
+    span = tracer.start_span(f"process {message.topic}", senders, trace.SpanKind.CONSUMER, attributes, links)
+    return Operation(senders, span)

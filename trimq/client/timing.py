@@ -45,17 +45,32 @@ INTERRUPTS = (KeyboardInterrupt, SystemExit)
 async def open_background() -> AsyncIterator[anyio.abc.TaskGroup]:
     """A task group that is cancelled when the block is left.
 
+    Its tasks are shielded from the scopes around the block. Otherwise each of their calls would take a deadline meant
+    for the whole block as its own, and wait that long for a broker that is gone.
+
     An exception of the block's own comes out as it is: an application catches `NoRoute`, not a group with one in it,
     and `sys.exit(3)` ends the process with 3. Only a background task that fails raises a group.
     """
+    shield, ready = anyio.CancelScope(shield=True), anyio.Event()
+    opened: list[anyio.abc.TaskGroup] = []
+
+    async def host() -> None:
+        with shield:
+            async with anyio.create_task_group() as tasks:
+                opened.append(tasks)
+                ready.set()
+                await anyio.sleep_forever()
+
     failure: BaseException | None = None
-    async with anyio.create_task_group() as tasks:
+    async with anyio.create_task_group() as outer:
+        outer.start_soon(host)  # a cancelled `start` would wait for the shielded task
         try:
-            yield tasks
+            await ready.wait()
+            yield opened[0]
         except (Exception, *INTERRUPTS) as error:  # kept out of the task group, which would wrap it
             failure = error
         finally:
-            tasks.cancel_scope.cancel()
+            shield.cancel()
     if failure is not None:
         raise failure
 

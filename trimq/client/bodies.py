@@ -1,0 +1,65 @@
+"""Objects as message bodies: JSON, by msgspec or by a pydantic model's own methods."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+
+from trimq.errors import BadRequest
+
+__all__ = ["CONTENT_TYPE", "JSON", "decoder", "encode"]
+
+CONTENT_TYPE: Final = "contentType"
+"""The property that holds a body's media type."""
+JSON: Final = "application/json"
+
+
+def _to_builtin(value: Any) -> object:
+    if not _is_pydantic(type(value)):
+        raise TypeError(f"{type(value).__name__} has no JSON form")
+    return msgspec.Raw(value.model_dump_json(by_alias=True))  # validation expects the aliases
+
+
+def _from_builtin(kind: Any, value: object) -> object:
+    if not _is_pydantic(kind):
+        raise NotImplementedError(f"JSON cannot be decoded into {kind!r}")
+    return kind.model_validate_json(msgspec.json.encode(value))
+
+
+def _is_pydantic(kind: object) -> bool:
+    return hasattr(kind, "model_validate_json") or hasattr(kind, "model_dump_json")
+
+
+_encoder = msgspec.json.Encoder(enc_hook=_to_builtin)
+
+
+def encode(body: object) -> tuple[bytes, str | None]:
+    """A body's bytes, and their content type if it was an object. Raises `BadRequest`."""
+    if isinstance(body, bytes | bytearray | memoryview):
+        return bytes(body), None
+    if body is None:
+        raise BadRequest("the body is None", advice='pass b"" for an empty message')
+    try:
+        if isinstance(body, str):
+            return body.encode(), None
+        if type(body).__module__.startswith("trimq."):
+            raise TypeError(f"{type(body).__name__} is one of trimq's own classes")
+        return _encoder.encode(body), JSON
+    except (TypeError, ValueError, RecursionError) as error:
+        raise BadRequest(
+            f"the body cannot be encoded: {error}",
+            advice="send bytes, text, a dict, a list, a dataclass, or a msgspec or pydantic model",
+        ) from error
+
+
+@lru_cache(maxsize=512)
+def decoder(kind: Any) -> Callable[[bytes], Any]:
+    """The function that decodes and validates JSON as `kind`; it raises `ValueError` for a body that does not fit."""
+    if hasattr(kind, "model_validate_json"):
+        return kind.model_validate_json  # type: ignore[no-any-return]
+    if hasattr(kind, "__pydantic_validator__"):  # one of pydantic's dataclasses
+        return kind.__pydantic_validator__.validate_json  # type: ignore[no-any-return]
+    return msgspec.json.Decoder(kind, dec_hook=_from_builtin).decode
