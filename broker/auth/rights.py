@@ -104,6 +104,18 @@ def see_progress(field: str) -> Right:
     return (*see_group(field), *SEE_TOPIC)
 
 
+def _if_marking(field: str) -> Callable[[Command], Iterable[str]]:
+    return lambda command: () if command.body in (b"", b"[]") else [command.ext.get(field) or "*"]
+
+
+REDRIVE_MARKS: Final[Right] = (
+    *see_progress("consumerGroup"),
+    Need(TOPIC, (SUB,), _if_marking("topic"), optional=True),
+    Need(GROUP, (SUB,), _if_marking("consumerGroup"), optional=True),
+)
+"""Reading them is part of monitoring. Adding some needs the rights to consume."""
+
+
 def _listed_topics(command: Command) -> Iterable[str]:
     return ConsumeStatsHeader.from_ext(command.ext).topics()
 

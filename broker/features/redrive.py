@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.auth.rights import CONSUME
+from broker.auth.rights import REDRIVE_MARKS
 from broker.features.feature import Feature
 from broker.metadata import redrive_marks
 from broker.server.request import Refused, Request
@@ -27,7 +27,7 @@ MARKS_MAX: Final = 10_000
 class RedriveMarks(Feature):
     """Register it for a ready leader."""
 
-    @route(RequestCode.MARK_REDRIVEN, pool="client", right=CONSUME)
+    @route(RequestCode.MARK_REDRIVEN, pool="client", right=REDRIVE_MARKS)
     async def mark(self, request: Request) -> bytes:
         """Add the offsets in the body, if any, and respond with all. Raises `Refused`."""
         header = QueryOffsetHeader.from_ext(request.ext)

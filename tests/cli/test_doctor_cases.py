@@ -145,7 +145,7 @@ async def test_a_consumer_that_hangs_is_named_with_its_queue_and_not_while_it_wo
         assert found.what == "a consumer of g stands still"
         assert "hanging holds messages of 1 queues" in found.seen
         assert "T broker-a:0" in found.seen
-        assert found.next.startswith("trimq admin consumerStatus -g g -i hanging")
+        assert found.next.startswith("trimq group members g hanging")
         goes_on.set()
         await trio.sleep(10)
         assert await here.findings() == []
@@ -185,3 +185,57 @@ async def test_a_background_task_that_keeps_failing_is_named(autojump_clock: obj
             assert [each.what for each in await here.findings()] == ["a background task of n0 (broker-a) fails"]
         await trio.sleep(75)
         assert await here.findings() == []
+
+
+async def test_lag_is_reported_only_while_it_grows(autojump_clock: object) -> None:
+    async with ward() as here, here.client("worker", "10.0.7.3") as mq, trio.open_nursery() as nursery:
+        seconds_each = 0.0
+
+        async def produce() -> None:
+            while True:
+                await mq.send("T", b"x")
+                await trio.sleep(0.25)
+
+        async def consume() -> None:
+            async with mq.subscribe("T", group="g", start=trimq.Start.FIRST) as consumer:
+                async for message in consumer:
+                    async with message:
+                        await trio.sleep(seconds_each)
+
+        nursery.start_soon(produce)
+        nursery.start_soon(consume)
+        await trio.sleep(33)
+        assert await here.findings() == []
+        seconds_each = 1
+        await trio.sleep(80)
+        (found,) = await here.findings()
+        assert found.what == "the lag of g in T is growing"
+        assert found.seen.endswith("4.0 messages a second arrived, and it finished 1.0")
+        seconds_each = 0.22
+        await trio.sleep(80)
+        assert (await mq.admin.lag("g")).messages > 150
+        assert await here.findings() == []
+        nursery.cancel_scope.cancel()
+
+
+async def test_dead_letters_are_reported_until_they_are_redriven_or_old(autojump_clock: object) -> None:
+    async with ward() as here, here.client("worker", "10.0.7.3") as mq:
+        async with mq.subscribe("T", group="g", start=trimq.Start.FIRST) as consumer:
+            async for message in consumer:
+                async with message:
+                    if message.offset < 3:
+                        raise trimq.DeadLetter
+                if message.offset == 19:
+                    break
+        await trio.sleep(1)
+        (found,) = await here.findings()
+        assert (found.what, found.seen) == ("g has new dead letters", "3 from the last hour, not redriven")
+        later = SetClock()
+        later.ahead_ms = 3_601_000
+        assert not [each for each in await examine_with(here.session, later) if "dead" in each.what]
+        async with mq.admin.dead_letters("g") as letters:
+            second = [each async for each in letters.read()][1]
+            assert [each.ok async for each in letters.redrive([second], mark=True)] == [True]
+            assert (await here.findings())[-1].seen.startswith("2 from")
+            assert [each.ok async for each in letters.redrive()] == [True, True]
+        assert not [each for each in await here.findings() if "dead" in each.what]

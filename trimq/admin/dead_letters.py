@@ -45,6 +45,7 @@ from trimq.message.properties import BROKER_OWNED, DLQ_ERROR_TYPE, DLQ_REASON, F
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.headers.offset import OffsetResponse, QueryOffsetHeader, SearchOffsetHeader
 
 __all__ = [
     "Buried",
@@ -56,6 +57,7 @@ __all__ = [
     "Reason",
     "Reasons",
     "Redriven",
+    "open_since",
 ]
 
 log = library_log(__name__)
@@ -274,6 +276,31 @@ class DeadLetterAdmin(AdminBase):
                 return Reasons(sorted(found.values(), key=lambda each: (-each.open, -each.total)), not cursor)
 
 
+async def open_since(session: Session, at: Mapping[str, str], since_ms: int) -> dict[str, int]:
+    """Consumer group → its dead letters at these leaders that were stored since a time and not redriven, if any."""
+
+    async def offset(queue: Queue, code: int, header: SearchOffsetHeader | QueryOffsetHeader) -> int:
+        ok = (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
+        response = await session.request(at.get(queue.group, queue.group), code, header.to_ext(), ok=ok)
+        return OffsetResponse.from_ext(response.ext).offset if response.code == ResponseCode.SUCCESS else 0
+
+    async def count(group: str) -> int:
+        found = 0
+        for held in await queue_ranges(session, dlq_topic(group), at):
+            if held.messages and held.last_ms >= since_ms:
+                queue = held.queue
+                search = SearchOffsetHeader(topic=queue.topic, queue_id=queue.id, timestamp=since_ms)
+                query = QueryOffsetHeader(consumer_group=redrive_group(group), topic=queue.topic, queue_id=queue.id)
+                first = await offset(queue, RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, search)
+                done = await offset(queue, RequestCode.QUERY_CONSUMER_OFFSET, query)
+                found += _Progress(max(first, done), await _marks(session, group, queue) or frozenset()).open_in(held)
+        return found
+
+    names = await session.topics()
+    groups = [name.removeprefix(DLQ_PREFIX) for name in names if name.startswith(DLQ_PREFIX)]
+    return {group: found for group, found in zip(groups, await in_parallel(groups, count), strict=True) if found}
+
+
 async def _progress(instance: Instance, session: Session, group: str, queue: Queue) -> _Progress:
     try:
         done = await BrokerApi(instance).committed(redrive_group(group), queue) or 0
@@ -430,7 +457,7 @@ class DeadLetters:
         try:
             return message, prepare_stored(properties), queue
         except BadRequest as error:
-            return BadRequest(f"{error.message}; trimq admin dlq edit --set NAME= removes a property")
+            return BadRequest(f"{error.message}; trimq dlq edit --set NAME= removes a property")
 
     async def _queues(self) -> Sequence[Queue]:
         try:

@@ -7,21 +7,25 @@ be made is a finding with the state `unknown`, so no findings means that all che
 from __future__ import annotations
 
 import ipaddress
+from collections import Counter
 from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from shlex import quote
 from statistics import median
 from typing import Literal
 
 from trimq.admin.catalog import NAMED_MAX, Difference, differences, kind_conflicts, read_catalogs, topic_tables
-from trimq.admin.consumers import Summary, connected, progress_at, summaries
+from trimq.admin.consumers import Summary, connected, lags_of, progress_at, summaries, whole_progress
+from trimq.admin.dead_letters import open_since
 from trimq.admin.inner_account import REMEDY, stranded_groups
 from trimq.admin.placement import reopened_topics
 from trimq.admin.replica_groups import GroupReport, statuses
 from trimq.admin.session import Session, all_groups, in_parallel, open_session
+from trimq.admin.topics import counted
 from trimq.env import Clock
 from trimq.errors import BrokerError, Denied, TrimqError, first_cause
-from trimq.message.names import is_system_group
+from trimq.message.names import is_derived, is_system_group
 from trimq.remoting.system import SystemClock
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import ClusterInfo, KVTable
@@ -44,6 +48,14 @@ STANDS_MS = 60_000
 """A consumer that finished nothing for so long, while messages wait, stands still."""
 QUERIED_MAX = 64
 """Consumers of one group that are asked what they do."""
+GROWING_MIN = 100
+"""A smaller lag is not reported as growing."""
+UNCOMMITTED_S = 10
+"""Consumers commit every 5 s, so the arrivals of twice that time are no real lag."""
+GROWING_RATIO = 1.1
+"""For the same reason, a minute's rates of a healthy group may differ by this factor."""
+NEW_MS = 3_600_000
+"""A dead letter is new for this long."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +103,7 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
         Finding(
             f"{name} is down",
             f"all its replicas have left the name server, the last one at {', '.join(broker.brokerAddrs.values())}",
-            f"start it; if it is gone for good, trimq admin group remove -g {name} --force --yes",
+            f"start it; if it is gone for good, trimq broker delete {name} --force",
         )
         for name, broker in info.missing.items()
     ]
@@ -105,6 +117,7 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
     leaders = {group.name: group.addresses[0] for group in groups if group.leader is not None or group.foreign}
     if leaders:
         found += await _checked("consumer groups", _of_consumer_groups(session, clock, leaders))
+        found += await _checked("dead letters", _of_dead_letters(session, clock, leaders))
     if ours := [group for group in groups if group.leader is not None]:
         for cluster in sorted({group.cluster for group in ours}):
             members = {group.name: group.addresses[0] for group in ours if group.cluster == cluster}
@@ -153,7 +166,7 @@ async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Ma
     for group, table in topics.items():
         if reopened := ", ".join(reopened_topics(table, cluster, group)[:NAMED_MAX]):
             seen = "they would be lost if it is stopped for good"
-            advice = f"trimq admin group drain -g {group}"
+            advice = f"trimq broker drain {group}"
             found.append(Finding(f"{group} is drained, but takes messages of {reopened}", seen, advice))
     if catalogs and (older := ", ".join(sorted(leaders.keys() - catalogs.keys()))):
         seen = "this version does not hand out its catalog"
@@ -165,7 +178,7 @@ async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Ma
         named = ", ".join(subjects[:NAMED_MAX]) + (f" (+{len(subjects) - NAMED_MAX:,})" if subjects[NAMED_MAX:] else "")
         groups, others = ", ".join(each.groups), ", ".join(each.others)
         if each.problem == "missing":
-            found.append(Finding(f"{others} does not have {named}", f"it exists in {groups}", "trimq admin group sync"))
+            found.append(Finding(f"{others} does not have {named}", f"it exists in {groups}", "trimq broker sync"))
         elif each.problem == "deleted":
             again = "repeat the deletion while all replica groups are up"
             found.append(Finding(f"{groups} still has {named}", f"it was deleted in {others}", again))
@@ -180,12 +193,52 @@ async def _of_consumer_groups(session: Session, clock: Clock, leaders: Mapping[s
     consumers = await summaries(session, leaders=leaders)
     late = [each for each in consumers if each.behind and each.consumers and not is_system_group(each.group)]
     stalled = await in_parallel(late, partial(_standing, session, clock, leaders))
-    return [*of_consumers(consumers), *(finding for each in stalled for finding in each)]
+    growing = await in_parallel(late, partial(_growing, session, leaders))
+    return [*of_consumers(consumers), *(finding for each in stalled + growing for finding in each)]
+
+
+async def _growing(session: Session, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
+    """Compare how far queue ends and the group's offsets moved in the last minute, as the brokers sampled them."""
+    if group.behind < GROWING_MIN:
+        return []
+    addresses = list(leaders.values())
+    lags: Counter[str] = Counter()
+    for part in await whole_progress(session, group.group, "", addresses):
+        for row in lags_of(part):
+            lags[row.topic] += row.behind
+    found = []
+    for topic, lag in sorted(lags.items()):
+        if lag < GROWING_MIN or is_derived(topic):
+            continue
+        arriving, _ = await counted(session, "TOPIC_PUT_NUMS", topic, addresses)
+        finished, last_day = await counted(session, "GROUP_GET_NUMS", f"{topic}@{group.group}", addresses)
+        # A group that has just started has no samples yet: its rate is not 0, but unknown.
+        if last_day and arriving > finished * GROWING_RATIO and lag > arriving * UNCOMMITTED_S:
+            found.append(
+                Finding(
+                    f"the lag of {group.group} in {topic} is growing",
+                    f"it is {lag:,}; in the last minute {arriving:,.1f} messages a second arrived,"
+                    f" and it finished {finished:,.1f}",
+                    f"add consumers, or make them faster; trimq group show {quote(group.group)}",
+                )
+            )
+    return found
+
+
+async def _of_dead_letters(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
+    return [
+        Finding(
+            f"{group} has new dead letters",
+            f"{count:,} from the last hour, not redriven",
+            f"see why with trimq dlq show {quote(group)}; after the fix, trimq dlq redrive {quote(group)} --all",
+        )
+        for group, count in (await open_since(session, leaders, clock.wall_ms() - NEW_MS)).items()
+    ]
 
 
 def of_group(group: GroupReport) -> Iterator[Finding]:
     """What is wrong with a replica group."""
-    command = f"trimq admin group list  # {group.name}"
+    command = f"trimq broker show {group.name}"
     if group.foreign:
         seen = "Apache's brokers do not report the state of their replicas"
         yield Finding(f"{group.name} could not be checked", seen, f"trimq admin haStatus -b {group.name}", "unknown")
@@ -213,7 +266,7 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
         yield Finding(
             f"{node} of {group.name} does not answer",
             f"its clients' address is {replica.addr or 'not known'}",
-            f"start it; if it is gone for good, trimq admin group remove-replica -g {group.name} -r {node}",
+            f"start it; if it is gone for good, trimq broker remove-replica {group.name} {node}",
         )
     leader = group.replicas.get(group.leader or "")
     for node, replica in sorted(group.replicas.items()):
@@ -294,7 +347,7 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
             yield Finding(
                 f"the disk of {machine.name} is slow",
                 f"half of its writes took longer than {SLOW_MS} ms within the last minute",
-                f"iostat -x 1 there; trimq admin group transfer -g {machine.group} moves leadership away meanwhile",
+                f"iostat -x 1 there; trimq broker transfer {machine.group} moves leadership away meanwhile",
             )
         used = float(machine.figures.get("commitLogDiskRatio", 0))
         if used > FULL:
@@ -366,7 +419,7 @@ def of_member(
             f"a consumer of {group} stands still",
             f"{client} holds messages of {len(stands)} queues and finishes none; the next one of {worst.topic}"
             f" {worst.brokerName}:{worst.queueId} waits for {stands[worst] // 1000:,} s",
-            f"trimq admin consumerStatus -g {group} -i {client} -s shows what it is doing",
+            f"trimq group members {quote(group)} {quote(client)} --stacks shows what it is doing",
         )
 
 
@@ -375,7 +428,7 @@ def of_consumers(groups: Sequence[Summary]) -> Iterator[Finding]:
     for group in groups:
         if is_system_group(group.group):
             continue
-        command = f"trimq admin consumerProgress -g {group.group}"
+        command = f"trimq group show {quote(group.group)}"
         for warning in group.warnings:
             if warning.startswith("client id "):
                 own = "give each client an id (instance name) of its own"

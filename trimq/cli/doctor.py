@@ -18,7 +18,11 @@ __all__ = ["doctor"]
 @namesrv_option
 @json_option
 def doctor(namesrv: str, as_json: bool) -> None:
-    """Look for what is wrong. Exit status 1 when something is, or when something could not be checked."""
+    """Find problems in a cluster, and suggest what to do.
+
+    It checks replicas, disks, clocks, versions, consumers, growing lag and new dead letters. The exit status is 1 if it
+    finds a problem, or if a check could not be made.
+    """
     run_async(partial(_doctor, namesrv, as_json))
 
 
