@@ -314,7 +314,7 @@ class Welcome:
         elif (node, peer.store_uuid) not in self._named:
             self._named.add((node, peer.store_uuid))
             log.warning(
-                "an empty replica waits to be added to the group (trimq admin group add-replica)",
+                "an empty replica waits to be added to the group (trimq broker add-replica)",
                 extra={"group": self._group, "peer": node, "store": peer.store_uuid[:8]},
             )
 

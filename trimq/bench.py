@@ -16,15 +16,30 @@ omission").
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 import trio
 
 import trimq
 from trimq import Client, Message, Producer, Queue, Start
+from trimq.admin.api import Admin, open_admin
+from trimq.errors import TrimqError, first_cause
 
-__all__ = ["STANDARD", "Figures", "Latency", "Rate", "Workload", "catch_up", "latency", "measure", "run"]
+__all__ = [
+    "STANDARD",
+    "Figures",
+    "Latency",
+    "Rate",
+    "Workload",
+    "catch_up",
+    "latency",
+    "latency_group",
+    "measure",
+    "run",
+    "temporary",
+]
 
 
 _WARM_UP_SHARE = 0.1
@@ -34,6 +49,7 @@ _BATCH = 32
 _FILLERS = 8
 _LATE_S = 5.0
 """How long the last messages may take before they count as missing."""
+_CLEAN_UP_S = 20.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +94,54 @@ class Figures:
     def mb_per_second(self) -> float:
         """Body bytes, in units of 10^6."""
         return self.per_second * self.workload.body_bytes / 1e6
+
+
+@asynccontextmanager
+async def temporary(
+    namesrv: str, topics: Sequence[str], groups: Sequence[str], warn: Callable[[str], None]
+) -> AsyncIterator[None]:
+    """When the block ends, even by cancellation, delete those of these topics and consumer groups that it created.
+
+    `warn` gets a message for each that could not be deleted.
+    """
+    async with open_admin(namesrv) as admin:
+        old_topics, old_groups = await _names(admin)
+    try:
+        yield
+    finally:
+        left = [("group", name) for name in dict.fromkeys(groups) if name not in old_groups]
+        left += [("topic", name) for name in dict.fromkeys(topics) if name not in old_topics]
+        with trio.move_on_after(_CLEAN_UP_S) as scope:
+            scope.shield = True
+            reason = await _delete(namesrv, left) if left else ""
+        for noun, name in left:
+            why = "timed out" if scope.cancelled_caught else reason
+            warn(f"{noun} {name} may be left behind ({why}): delete it with trimq {noun} delete {name}")
+
+
+async def _names(admin: Admin) -> tuple[set[str], set[str]]:
+    """The topics and consumer groups of the replica groups that are up."""
+    async with admin.session.partial_results():
+        topics, groups = await admin.list_topics(system=True), await admin.list_groups(system=True)
+    return {each.name for each in topics}, {each.name for each in groups}
+
+
+async def _delete(namesrv: str, left: list[tuple[str, str]]) -> str:
+    """Delete what exists of these, and remove them from the list. Returns the error that stopped it, if any."""
+    reason = ""
+    try:
+        async with open_admin(namesrv) as admin:
+            topics, groups = await _names(admin)
+            while left:
+                noun, name = left[0]
+                if noun == "group" and name in groups:
+                    await admin.delete_group(name)
+                elif noun == "topic" and name in topics:
+                    await admin.delete_topic(name)
+                del left[0]
+    except* TrimqError as errors:
+        reason = str(first_cause(errors))
+    return reason
 
 
 async def measure(client: Client, queues: Sequence[Queue], workload: Workload, seconds: float) -> Figures:
@@ -161,6 +225,10 @@ class Rate:
         return self.messages / self.seconds if self.seconds else float("nan")
 
 
+def latency_group(topic: str) -> str:
+    return f"{topic}-latency"
+
+
 async def latency(namesrv: str, topic: str, *, rate: float, seconds: float, body_bytes: int = 1024) -> Latency:
     """Send at `rate` messages a second and consume them in the same process. The first fifth is warm-up."""
     waits: list[float] = []
@@ -170,7 +238,7 @@ async def latency(namesrv: str, topic: str, *, rate: float, seconds: float, body
     async with trimq.connect(namesrv) as client, trimq.connect(namesrv) as reader:
         await client.admin.create_topic(topic, queues=4)
         async with (
-            reader.subscribe(topic, group=f"{topic}-latency", start=Start.LAST) as consumer,
+            reader.subscribe(topic, group=latency_group(topic), start=Start.LAST) as consumer,
             client.producer("trimq-bench") as producer,
             trio.open_nursery() as nursery,
         ):

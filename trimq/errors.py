@@ -172,7 +172,7 @@ def group_is_down(*names: str) -> NoRoute:
     """The error for an operation that needs replica groups which have left the name servers."""
     return NoRoute(
         f"replica group {', '.join(names)} is down, so the result would be incomplete",
-        advice=f"start its brokers; if it is gone for good: trimq admin group remove -g {names[0]} --force --yes",
+        advice=f"start its brokers; if it is gone for good: trimq broker delete {names[0]} --force",
     )
 
 

@@ -53,7 +53,7 @@ CONFLICTS: Final[Mapping[tuple[Use, Use], str]] = {
         "has logical queues, which lie in different replica groups: priorities are queues that one group compares"
     ),
     (Use.LOGICAL_QUEUES, Use.RESIZE): (
-        "has logical queues, whose number belongs to the whole cluster: `trimq admin topic spread` changes them"
+        "has logical queues, whose number belongs to the whole cluster: `trimq topic spread` changes them"
     ),
     (Use.LOGICAL_QUEUES, Use.CANCEL_BY_SEND): (
         "has logical queues, and only the recall handle names the replica group in which a message waits: recall it"

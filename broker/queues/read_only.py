@@ -41,5 +41,6 @@ def read_only(topic: str, config: BrokerConfig) -> Refused:
     """The refusal, with a code at which clients try another replica group."""
     return Refused(
         ResponseCode.NO_PERMISSION,
-        f"topic {topic} is read only at {config.broker_name}: `trimq admin updateTopicPerm -p 6` makes it writable",
+        f"topic {topic} is read only at {config.broker_name}:"
+        " `trimq topic update TOPIC --permission read-write` makes it writable",
     )

@@ -221,7 +221,7 @@ class Access:
         raise Refused(
             ResponseCode.SERVICE_NOT_AVAILABLE,
             "this replica group has no accounts yet, and serves nobody until it has: if this lasts, start all its"
-            " replicas, and run `trimq admin group sync` as an admin on one of their machines",
+            " replicas, and run `trimq broker sync` as an admin on one of their machines",
         )
 
     def _login(self, command: Command) -> Account:

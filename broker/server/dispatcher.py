@@ -64,7 +64,7 @@ __all__ = ["REFUSALS", "Dispatcher"]
 _COLD = (
     "reads never take memory from writes here (no page cache is shared by maps), so there is no cold data to hold back"
 )
-_CONTAINER = "containers are not supported: `trimq admin group` has `create` and `remove-replica`"
+_CONTAINER = "containers are not supported: `trimq broker` has `create` and `remove-replica`"
 _ROCKSDB = "nothing is stored in RocksDB: configuration and offsets are entries of the log"
 _FOLLOWER = "replicas follow through the log itself: a RocketMQ slave cannot follow a broker of ours"
 _TO_CLIENTS = "brokers ask this of clients, nobody asks it of a broker"
@@ -74,7 +74,7 @@ REFUSALS: Mapping[int, str] = MappingProxyType(
     {
         **dict.fromkeys((39, 40, 220, 221, 326), _TO_CLIENTS),
         **dict.fromkeys((43, 45, 60), _FOLLOWER),
-        61: "what waits for its time is listed by `trimq admin timer list`",
+        61: "what waits for its time is listed by `trimq message delayed`",
         **dict.fromkeys((100, 101, 102, 103, 104, 106, 205, 206, 216, 217, 219, 224), _NAME_SERVER),
         **dict.fromkeys((304, 311, 312, 313, 318, 319, 322, 327, 901, 904, 9035, 9072), _NAME_SERVER),
         905: "there is no acting master to tell of: each replica group elects or promotes its leader",
@@ -91,7 +91,7 @@ REFUSALS: Mapping[int, str] = MappingProxyType(
         1006: "there is no controller: ask the leader (haStatus)",
         1009: "there is no controller, and no configuration of one",
         1010: "there is no controller, and no configuration of one",
-        1011: "there is no controller: members of a Raft group are changed by `trimq admin group`",
+        1011: "there is no controller: members of a Raft group are changed by `trimq broker`",
         2001: _COLD,
         2002: _COLD,
         2003: _COLD,

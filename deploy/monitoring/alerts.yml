@@ -28,7 +28,7 @@ groups:
         for: 15s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node_id }} has no leader: nothing can be sent there. See `trimq admin group list`."
+          summary: "{{ $labels.node_id }} has no leader: nothing can be sent there. See `trimq broker list`."
       - alert: TrimqNextFailureStopsWrites
         expr: max by (cluster, node_id) (trimq_spare_voters) < 1
         for: 2m
@@ -90,7 +90,7 @@ groups:
           unless last_over_time(rocketmq_send_to_dlq_messages_total[1h] offset 10m))) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Messages were given up: `trimq admin dlq list -g GROUP` shows them."
+          summary: "Messages were given up: `trimq dlq list GROUP` shows them."
       - alert: TrimqBackgroundTaskFails
         expr: sum by (cluster, node_id) (increase(trimq_task_failures_total[10m])) > 0
         labels: {severity: page}
@@ -101,4 +101,4 @@ groups:
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "A consumer group gets only part of its messages: `trimq admin consumerProgress` names it."
+          summary: "A consumer group gets only part of its messages: `trimq group list` names it."

@@ -50,10 +50,10 @@ class Site:
     message: trimq.Receipt | None = None
     """The receipt of a message in `broker-a`."""
 
-    async def run(self, line: str, environment: Mapping[str, str | None] | None = None) -> Result:
+    async def run(self, line: str, environment: Mapping[str, str | None] | None = None, input: str = "") -> Result:
         """Run a command line in a thread. Its coroutines run in the test's loop, and time passes only during them."""
         env = {"NAMESRV_ADDR": NAMESRV, **self.environment, **(environment or {})}
-        invoke = partial(CliRunner().invoke, main, shlex.split(line), env=env, catch_exceptions=False)
+        invoke = partial(CliRunner().invoke, main, shlex.split(line), input, env=env, catch_exceptions=False)
         self.clock.autojump_threshold = math.inf
         try:
             return await trio.to_thread.run_sync(invoke)

@@ -41,6 +41,8 @@ async def run_all(site: Site, *lines: str) -> None:
 async def test_doctor_reports_each_kind_of_difference_and_sync_adds_what_is_missing(site: Site) -> None:
     await site.add_accounts()
     await run_all(site, "account add watcher --look --secret secret-of-watcher")
+    assert await findings(site) == await findings(site, login("watcher")) == ["g has new dead letters"]
+    await site.succeed("dlq purge g --yes")
     assert await findings(site) == await findings(site, login("watcher")) == []
     async with site.connect() as mq:
         await mq.instance.call("broker-b", Command(code=RequestCode.AUTH_DELETE_USER, ext={"username": "idle"}))

@@ -31,6 +31,7 @@ async def findings(site: Site, environment: Mapping[str, str | None] | None = No
 async def make_healthy(site: Site) -> None:
     await site.add_accounts()
     await site.succeed("admin consumer skip g T")
+    await site.succeed("dlq purge g --yes")
     assert await findings(site) == {}
 
 

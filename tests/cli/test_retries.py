@@ -76,7 +76,7 @@ async def test_a_drain_waits_only_for_dead_letters_that_were_not_redriven(monkey
         _, second = await bury(2)
         await site.succeed(f"admin dlq redrive -g w -i {second}")
         [line] = await left()
-        assert line.startswith("%DLQ%w: 1 dead letters not redriven (`trimq admin dlq redrive -g w --all`")
+        assert line.startswith("%DLQ%w: 1 dead letters not redriven (`trimq dlq redrive w --all`")
         await site.succeed("admin dlq redrive -g w --all")
         assert await left() == []
         async with site.connect() as mq:

@@ -71,6 +71,43 @@ WHOLE_CLUSTER = {
     "account show": "other",
     "account test": "root look",
     "account remove": "other",
+    "topic list": "",
+    "topic show": "T",
+    "topic create": "N",
+    "topic update": "T --permission read-write",
+    "topic retention": "T --age 1d --yes",
+    "group list": "",
+    "group show": "g",
+    "group members": "g",
+    "group create": "h",
+    "group update": "g --resume",
+    "group history": "g --at now",
+    "group reset": "g T --to first --yes",
+    "group skip": "g T --yes",
+    "group clone": "g h --yes",
+    "dlq list": "",
+    "dlq show": "g",
+    "dlq redrive": "g --all",
+    "dlq edit": "g {id} --body new",
+    "message list": "T",
+    "message search": "T k",
+    "message show": "{offset_id}",
+    "message track": "{id} -t T",
+    "message trace": "{id} --trace-topic T",
+    "message delayed": "",
+    "message cancel": "T {id} --yes",
+    "schedule list": "",
+    "broker list": "",
+    "broker show": "broker-a",
+    "broker set": "fileReservedTime 48",
+    "broker transfer": "broker-a",
+    "broker add-replica": "broker-a 10.0.0.1:10911 --wait 0",
+    "broker promote-learner": "broker-a n1 --wait 0",
+    "broker remove-replica": "broker-a n1 --wait 0 --yes",
+    "broker create": "new --on 10.0.0.1:10911",
+    "broker drain": "broker-a --wait 0 --dry-run",
+    "broker delete": "broker-a --dry-run",
+    "broker sync": "",
     "admin clusterList": "",
     "admin group list": "",
     "admin haStatus": "",
@@ -144,10 +181,18 @@ WHOLE_CLUSTER = {
     "admin group drain": "-g broker-a --wait 0",
     "admin group remove": "-g broker-a",
     "admin group sync": "",
+    "topic move": "L 0 --to broker-a --yes",
+    "schedule delete": "T daily --yes",
+    "dlq purge": "g --yes",
+    "topic purge": "T --yes",
+    "group delete": "g --yes",
+    "topic delete": "T --yes",
 }
 """Commands whose result depends on `broker-a`."""
 
 EACH_REPLICA = {
+    "broker stats": "",
+    "broker config": "",
     "admin brokerStatus": "",
     "admin getBrokerConfig": "",
     "admin getBrokerEpoch": "",
@@ -157,6 +202,8 @@ EACH_REPLICA = {
 
 ANY_GROUP = {
     "send": "T text",
+    "schedule create": "T daily --cron '0 9 * * *' --body text",
+    "topic spread": "M -q 2 --yes",
     "admin sendMessage": "-t T -p text",
     "admin schedule set": "-t T --name daily --cron '0 9 * * *' -p text",
     "admin topic spread": "-t M -q 2 --yes",
@@ -170,6 +217,8 @@ ANY_GROUP = {
 """Commands that may do their work at the replica groups that are up."""
 
 VARIANTS = (
+    "dlq list g",
+    "group list -t T",
     "admin consumerProgress -g g",
     "admin consumerProgress -t T",
     "admin statsAll",
@@ -180,7 +229,14 @@ VARIANTS = (
 FOLLOWERS = ("consume T --seconds 2", "consume T -g g --seconds 2", "send T text --count 2")
 NOTHING_THERE = ("admin dlq list -g unused", "admin dlq redrive -g unused --all")
 
-KEY_QUERIES = ("admin message find", "admin message trace", "admin queryMsgByKey", "admin queryMsgTraceById")
+KEY_QUERIES = (
+    "message search",
+    "message trace",
+    "admin message find",
+    "admin message trace",
+    "admin queryMsgByKey",
+    "admin queryMsgTraceById",
+)
 """Any replica serves them."""
 
 REFUSED = re.compile("not signed|with this secret|may not|may only")

@@ -59,7 +59,7 @@ async def test_a_group_that_begins_behind_messages(sim: Simulation, warned: Warn
             async with mq.subscribe("orders", group="billing"):
                 pass
     (line,) = warned()
-    assert "trimq admin consumer reset -g billing -t orders --to first" in line
+    assert "trimq group reset billing orders --to first" in line
 
 
 @pytest.mark.parametrize("stays_s", [0, 31])

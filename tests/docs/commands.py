@@ -65,6 +65,8 @@ def _help(module: object) -> str:
 
 
 def _commands(command: click.Command, path: str, context: click.Context) -> Iterator[tuple[str, click.Command]]:
+    if command.hidden:
+        return
     if not isinstance(command, click.Group):
         yield path, command
         return
@@ -78,10 +80,10 @@ def _usage(path: str, command: click.Command) -> str:
     words = [path]
     for parameter in command.params:
         if isinstance(parameter, click.Argument):
-            name = str(parameter.name).upper()
-            words.append(name if parameter.required else f"[{name} ...]")
+            name = (parameter.metavar or str(parameter.name)).upper().strip("[].") + " ..." * (parameter.nargs < 0)
+            words.append(name if parameter.required else f"[{name}]")
         elif isinstance(parameter, click.Option) and not parameter.hidden and not COMMON & set(parameter.opts):
-            option = parameter.opts[0]
+            option = " \\| ".join([parameter.opts[0], *parameter.secondary_opts])
             if not parameter.is_flag:
                 option += f" {parameter.opts[-1].rpartition('-')[2].upper()}{' ...' if parameter.multiple else ''}"
             words.append(option if parameter.required else f"[{option}]")
@@ -91,9 +93,11 @@ def _usage(path: str, command: click.Command) -> str:
 def document() -> str:
     """The whole page. Raises `ValueError` when a server has an option that is not described here, or the reverse."""
     lines = [HEAD, *_server("trimq-broker", _help(broker.__main__), BROKER)]
+    context = click.Context(main)
     lines += _server("trimq-namesrv", _help(namesrv.__main__), NAMESRV)
-    sections: dict[str, list[str]] = {"trimq": [], "trimq admin": [], "trimq bench": []}
-    for path, command in _commands(main, "trimq", click.Context(main)):
+    nouns = [name for name in main.list_commands(context) if isinstance(main.get_command(context, name), click.Group)]
+    sections: dict[str, list[str]] = {"trimq": [], **{f"trimq {name}": [] for name in nouns}}
+    for path, command in _commands(main, "trimq", context):
         section = " ".join(path.split()[:2])
         row = f"| `{_usage(path, command)}` | {command.get_short_help_str(300).rstrip('.')} |"
         sections[section if section in sections else "trimq"].append(row)

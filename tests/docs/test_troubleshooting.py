@@ -26,7 +26,7 @@ def test_quoted_texts_exist() -> None:
         text
         for cell in symptoms
         for text in re.findall(r"`([^`]*)`", cell)
-        if " " in text and "trimq admin" not in text
+        if " " in text and not text.startswith("trimq ")
     ]
     assert len(quoted) > 30
     pieces = {piece.strip() for text in quoted for piece in text.split("...") if piece.strip(" :,")} - OTHERS

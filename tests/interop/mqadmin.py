@@ -41,7 +41,7 @@ class Command:
 _NO_CONTROLLER = "there is no controller: each Raft group elects its leader (`run3.sh status`, `haStatus`)"
 _NO_SECRET = "responses never contain passwords"
 _COLD = "there is no page cache to protect from cold reads"
-_CONTAINER = "containers are not supported; `trimq admin group` has `create` and `remove-replica`"
+_CONTAINER = "containers are not supported; `trimq broker` has `create` and `remove-replica`"
 
 COMMANDS: tuple[Command, ...] = (
     # topics

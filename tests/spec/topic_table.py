@@ -31,10 +31,10 @@ from trimq.sim import Simulation, run_simulation
 PAGE = Path(__file__).parents[2] / "docs" / "topics.md"
 KINDS = {
     "plain": "`mq.admin.create_topic(name)`, or the first send",
-    "logical": "`trimq admin topic spread`: its [queues move](logical-queues.md) between replica groups",
+    "logical": "`trimq topic spread`: its [queues move](logical-queues.md) between replica groups",
     "compacted": "`create_topic(name, compacted=True)`: it keeps the [newest message of each key](compaction.md)",
     "priority": "`create_topic(name, priority=True)`: each queue holds one [priority](client.md#priority)",
-    "limited": "`trimq admin topicRetention` on a plain topic: old messages are deleted, read or not",
+    "limited": "`trimq topic retention` on a plain topic: old messages are deleted, read or not",
 }
 
 

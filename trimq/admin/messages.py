@@ -398,7 +398,7 @@ async def transactions_at(session: Session, address: str) -> TransactionList:
 async def known_queue(reader: PullConsumer, queue: Queue) -> Queue:
     """Raises `NoRoute` if its topic has no such queue."""
     if queue not in await reader.queues(queue.topic):
-        raise NoRoute(f"there is no queue {queue}", advice=f"trimq admin topicStatus -t {queue.topic} shows all")
+        raise NoRoute(f"there is no queue {queue}", advice=f"trimq topic show {queue.topic} shows all")
     return queue
 
 

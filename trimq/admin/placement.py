@@ -353,7 +353,7 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         work = await Drain.of(session, group)
         left = await work.close(preview=True) or await work.left()
         if left or (not preview and (left := await work.finish(QUIET_S + 5))):
-            raise BadRequest(f"{group} is not drained: {'; '.join(left)}", advice=f"trimq admin group drain -g {group}")
+            raise BadRequest(f"{group} is not drained: {'; '.join(left)}", advice=f"trimq broker drain {group}")
     if preview:
         return stays
     for address in addresses:

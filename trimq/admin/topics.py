@@ -530,7 +530,7 @@ async def known_route(session: Session, topic: str) -> TopicRouteData:
         await session.require_all(topic=topic)
         raise NoRoute(
             f"topic {topic} does not exist, or none of its brokers is up",
-            advice=f"create it: trimq admin updateTopic -t {topic}",
+            advice=f"create it: trimq topic create {topic}",
         )
     return route
 

@@ -134,7 +134,7 @@ def _begun(folder: Path) -> Manifest | None:
 async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, accounts: bool) -> Manifest:
     brokers = await describe(mq, topics)
     if missing := [topic for topic in topics if not any(topic in broker.topics for broker in brokers.values())]:
-        raise NoRoute(f"no broker has a topic {', '.join(missing)}", advice="trimq admin topicList shows all")
+        raise NoRoute(f"no broker has a topic {', '.join(missing)}", advice="trimq topic list shows all")
     catalog = await read_saved(mq, brokers)
     logins = await read_accounts(mq, brokers.keys() - {LOGICAL_GROUP}) if accounts else None
     if logins is None:

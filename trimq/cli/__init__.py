@@ -134,6 +134,14 @@ main = LazyGroup(
             "consume": CommandEntry("trimq.cli.consume:command", "Print messages as they arrive."),
         },
         "Manage": {
+            "topic": CommandEntry("trimq.cli.nouns.topic:command", "Topics: list, create, retention, purge, delete."),
+            "group": CommandEntry("trimq.cli.nouns.group:command", "Consumer groups: lag, members, reset, skip."),
+            "dlq": CommandEntry("trimq.cli.nouns.dlq:command", "Dead letters: see why messages failed, redrive them."),
+            "message": CommandEntry("trimq.cli.nouns.message:command", "Messages: list, search, show, cancel delayed."),
+            "schedule": CommandEntry("trimq.cli.nouns.schedule:command", "Messages that are sent on a cron schedule."),
+            "broker": CommandEntry(
+                "trimq.cli.nouns.broker:command", "Replica groups: state, settings, leaders, nodes."
+            ),
             "account": CommandEntry("trimq.cli.account:account", "Accounts: logins, rights, secrets."),
             "context": CommandEntry("trimq.cli.context:context", "Saved connections: address, login and CA."),
             "certs": CommandEntry("trimq.cli.certs:certs", "Create TLS certificates."),

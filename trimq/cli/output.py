@@ -51,6 +51,8 @@ json_option: Callable[[Any], Any] = click.option("--json", "as_json", is_flag=Tr
 yes_option: Callable[[Any], Any] = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
 
 INTERRUPTED = 130
+CLIPPED_MIN = 16
+"""A narrower column would say nothing."""
 
 
 def echo(*lines: str, err: bool = False) -> None:
@@ -79,8 +81,10 @@ def print_fields(fields: Mapping[str, object]) -> None:
         echo(f"{name + ':':<{width}} {('yes' if value else 'no') if isinstance(value, bool) else value}")
 
 
-def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str = "") -> None:
-    """Columns on standard output; numbers are right-aligned."""
+def print_table(
+    columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str = "", clip: bool = False
+) -> None:
+    """Columns on standard output; numbers are right-aligned. `clip` shortens the last one to fit a terminal."""
     cells = [["" if cell is None else escape(str(cell)) for cell in row] for row in rows]
     title = escape(title)
     numeric = [bool(cells) and all(_is_number(row[at]) for row in cells) for at in range(len(columns))]
@@ -89,6 +93,9 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, tit
         from shutil import get_terminal_size
 
         width = get_terminal_size().columns
+        if clip and (room := width - sum(widths[:-1]) - 2 * (len(widths) - 1)) >= CLIPPED_MIN:
+            cells = [[*row[:-1], _clipped(row[-1], room)] for row in cells]
+            widths[-1] = min(widths[-1], room)
         if cells and len(columns) > 3 and sum(widths) + 2 * (len(widths) - 1) > width:
             _list(columns, cells, width, title)
         else:
@@ -156,6 +163,12 @@ def _draw(columns: Sequence[str], cells: list[list[str]], numeric: list[bool], t
     for row in cells:
         table.add_row(*map(Text, row))
     Console().print(table)
+
+
+def _clipped(text: str, width: int) -> str:
+    from rich.cells import cell_len, set_cell_size
+
+    return text if cell_len(text) <= width else f"{set_cell_size(text, width - 3)}..."
 
 
 def _is_number(text: str) -> bool:

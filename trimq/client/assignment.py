@@ -332,7 +332,7 @@ class Assignment:
             self._skipped.add(queue.topic)
             log.warning(
                 "a new consumer group begins behind the messages that are there, unless it starts at Start.FIRST;"
-                " to get them now: trimq admin consumer reset -g %s -t %s --to first",
+                " to get them now: trimq group reset %s %s --to first",
                 self._group,
                 queue.topic,
             )

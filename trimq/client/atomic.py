@@ -36,7 +36,7 @@ async def place_atomic(
         if refreshes == _REFRESHES_MAX:
             raise BadRequest(
                 f"the logical queue for message {queues.index(None) + 1} is not in {group}, as the others are",
-                advice="an atomic send needs all its queues in one replica group: `trimq admin topic move`",
+                advice="an atomic send needs all its queues in one replica group: `trimq topic move`",
             )
         refreshes += 1
         await refresh_routes(routes, chosen)

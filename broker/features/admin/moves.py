@@ -494,6 +494,6 @@ def _describe_unread(topic: str, unread: Unprocessed) -> str:
     if group == topic or not all(each.startswith(REDRIVE_PREFIX) for each in unread.groups):
         return f"{topic}: {unread.messages} messages not read by {unread.by}"
     return (
-        f"{topic}: {unread.messages} dead letters not redriven (`trimq admin dlq redrive -g {group} --all` sends them"
-        f" again, `trimq admin deleteTopic -t {topic}` discards them in all replica groups)"
+        f"{topic}: {unread.messages} dead letters not redriven (`trimq dlq redrive {group} --all` sends them"
+        f" again, `trimq dlq purge {group}` discards them in all replica groups)"
     )

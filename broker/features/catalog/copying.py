@@ -11,7 +11,7 @@ without a subscription asks where to start.
 **A locked replica group** (`broker.features.cluster_accounts`) copies the accounts of its neighbours.
 
 Another replica group is read through its leader, as the account of `innerClientAuthenticationCredentials` or
-`initAuthenticationUser`, or from a replica in this process. Without either, `trimq admin group sync` does the copying.
+`initAuthenticationUser`, or from a replica in this process. Without either, `trimq broker sync` does the copying.
 """
 
 from __future__ import annotations
@@ -266,7 +266,7 @@ class CatalogCopier(Feature):
             return None
         if group in neighbours:
             return neighbour(topics) if neighbour is not None else None
-        event = "another replica group's catalog cannot be read: run trimq admin group sync"
+        event = "another replica group's catalog cannot be read: run trimq broker sync"
         log.log(logging.DEBUG if topics else logging.WARNING, event, extra={"from": group, "reason": reason})
         return []
 

@@ -226,7 +226,7 @@ class Master:
     def admit(self, group: RaftGroup, member: Member, strategy: str) -> str:
         """A slave asks to join; returns the peer address to follow. Raises JoinRefused."""
         if strategy == RAFT:
-            raise JoinRefused("the group is under raft: its members are changed with `trimq admin group`")
+            raise JoinRefused("the group is under raft: its members are changed with `trimq broker`")
         there = group.members.introductions.get(member.id)
         if member.id == group.node_id or (there is not None and there.store_uuid != member.uuid):
             raise JoinRefused(f"{member.id} is here already: every replica of a group needs a brokerId of its own")

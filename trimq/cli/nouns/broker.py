@@ -1,0 +1,307 @@
+"""`trimq broker`: replica groups, with their state, configuration, leaders and members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from trimq.cli import OrderedGroup
+from trimq.cli.nouns.common import (
+    broker_option,
+    call,
+    common_options,
+    confirm_on_cluster,
+    dry_run_option,
+    invoke,
+    plan_and_apply,
+)
+from trimq.cli.output import echo, fail, print_fields, print_json, print_table, yes_option
+
+if TYPE_CHECKING:
+    from trimq.admin.replica_groups import GroupReport
+
+__all__ = ["command"]
+
+_name: Callable[[Any], Any] = click.argument("group", metavar="BROKER")
+_node: Callable[[Any], Any] = click.argument("node")
+_keys: Callable[[Any], Any] = click.option("-k", "--key", "keys", multiple=True, help="Only this key. Repeatable.")
+_wait: Callable[[Any], Any] = click.option(
+    "--wait",
+    "wait_s",
+    type=click.FloatRange(0),
+    default=30.0,
+    metavar="SECONDS",
+    help="How long to wait for an election, or for a learner to catch up.  [default: 30]",
+)
+
+
+@click.group("broker", cls=OrderedGroup, epilog="Replication strategies and disaster recovery: trimq admin group -h.")
+def command() -> None:
+    """Replica groups: state, configuration, leaders and members.
+
+    A BROKER is a replica group: one log, with a replica on each of its nodes. A NODE is a node id, such as n1. In a
+    cluster without accounts, run changes on one of the group's machines.
+    """
+
+
+def _summary(report: GroupReport) -> dict[str, Any]:
+    from trimq.cli.admin.group import _rows
+
+    versions = {node: replica.version for node, replica in (report.replicas or {}).items()}
+    return {
+        "broker": report.name,
+        "cluster": report.cluster,
+        "strategy": report.strategy or None,
+        "leader": report.leader,
+        "replicas": [
+            {
+                "node": row.node,
+                "role": row.role,
+                "learner": row.kind == "learner",
+                "address": row.address,
+                "term": None if row.role == "unknown" else row.term,
+                "lag_bytes": row.behind_bytes,
+                "version": versions.get(row.node) or None,
+                "problem": row.detail or None,
+            }
+            for row in _rows(report)
+        ],
+    }
+
+
+def _finish(reports: Sequence[GroupReport], as_json: bool) -> None:
+    """Print what replicas report as wrong, and fail if the state of any is unknown."""
+    from trimq.cli.admin.group import require_observed
+
+    for report in () if as_json else reports:
+        for node, replica in sorted((report.replicas or {}).items()):
+            if replica.detail:
+                echo(f"warning: {report.name} {node}: {replica.detail}", err=True)
+    require_observed(reports)
+    if foreign := [report.name for report in reports if report.foreign]:
+        fail(f"the state of {', '.join(foreign)} is unknown: for Apache's brokers, use trimq admin clusterList")
+
+
+@command.command("list")
+@common_options
+def list_brokers(namesrv: str, as_json: bool) -> None:
+    """List replica groups and their leaders.
+
+    The exit status is 1 if the state of a replica is unknown.
+    """
+    reports = call(namesrv, lambda admin: admin.replica_groups())
+    summaries = [_summary(each) for each in reports]
+    if as_json:
+        print_json(summaries)
+    elif summaries:
+        print_table(
+            ["broker", "strategy", "leader", "replicas up", "version"],
+            [
+                [
+                    each["broker"],
+                    each["strategy"] or "unknown",
+                    each["leader"] or ("none" if each["strategy"] else "unknown"),
+                    f"{sum(r['role'] != 'unknown' for r in each['replicas'])} of {len(each['replicas'])}",
+                    " ".join(sorted({r["version"] for r in each["replicas"] if r["version"]})),
+                ]
+                for each in summaries
+            ],
+        )
+    else:
+        echo("no brokers are registered", err=True)
+    _finish(reports, as_json)
+
+
+@command.command()
+@_name
+@common_options
+def show(group: str, namesrv: str, as_json: bool) -> None:
+    """Show each replica's role and replication lag."""
+    reports = call(namesrv, lambda admin: admin.replica_groups(group))
+    summary = _summary(reports[0])
+    if as_json:
+        print_json(summary)
+    else:
+        print_fields({name: value for name, value in summary.items() if name != "replicas"})
+        echo()
+        print_table(
+            ["node", "role", "address", "term", "lag (bytes)", "version"],
+            [
+                [r["node"], r["role"], r["address"], r["term"], r["lag_bytes"], r["version"]]
+                for r in summary["replicas"]
+            ],
+        )
+    _finish(reports, as_json)
+
+
+@command.command()
+@click.argument("broker", required=False)
+@_keys
+@common_options
+def stats(**options: Any) -> None:
+    """Show each replica's rates, disk use and other statistics."""
+    from trimq.cli.admin import broker
+
+    invoke(broker.broker_status, **options)
+
+
+@command.command()
+@click.argument("broker", required=False)
+@_keys
+@common_options
+def config(**options: Any) -> None:
+    """Show each replica's configuration."""
+    from trimq.cli.admin import broker
+
+    invoke(broker.get_config, **options)
+
+
+@command.command("set")
+@click.argument("key")
+@click.argument("value")
+@broker_option
+@common_options
+def set_config(**options: Any) -> None:
+    """Change a configuration key of running brokers.
+
+    The change survives restarts. An empty VALUE restores the one in the broker's file.
+
+    \b
+    Example:
+      trimq broker set autoCreateTopicEnable false
+    """
+    from trimq.cli.admin import broker
+
+    invoke(broker.update_config, **options)
+
+
+@command.command()
+@_name
+@click.option("--to", "node", default="", metavar="NODE", help="The new leader.  [default: the best candidate]")
+@common_options
+def transfer(**options: Any) -> None:
+    """Transfer leadership to another replica."""
+    from trimq.cli.admin import group
+
+    invoke(group.transfer, **options)
+
+
+@command.command("add-replica")
+@_name
+@click.argument("address", metavar="HOST:PORT")
+@click.option("--rank", type=int, default=-1, metavar="N", help="Its place among the preferred leaders, 0 first.")
+@_wait
+@common_options
+def add_replica(**options: Any) -> None:
+    """Add a replica, as a learner that does not vote yet.
+
+    HOST:PORT is its client address. Start it first, with the group's brokerName, an empty store, and dLegerPeers
+    listing itself and the current members. Afterwards, run promote-learner.
+    """
+    from trimq.cli.admin import group
+
+    invoke(group.add_replica, **options)
+
+
+@command.command("promote-learner")
+@_name
+@_node
+@_wait
+@common_options
+def promote_learner(**options: Any) -> None:
+    """Make a learner a voter, once it has caught up."""
+    from trimq.cli.admin import group
+
+    invoke(group.promote_learner, **options)
+
+
+@command.command("remove-replica")
+@_name
+@_node
+@click.option("--maintenance", is_flag=True, help="Allow fewer than three voters to remain.")
+@_wait
+@yes_option
+@common_options
+def remove_replica(yes: bool, **options: Any) -> None:
+    """Remove a replica from its group."""
+    from trimq.cli.admin import group
+
+    if not yes:
+        action = f"Remove {options['node']} from {options['group']}"
+        confirm_on_cluster(action, "A removed replica can rejoin only with an empty store.")
+    invoke(group.remove_replica, **options)
+
+
+@command.command()
+@_name
+@click.option(
+    "--on",
+    "hosts",
+    required=True,
+    multiple=True,
+    metavar="HOST:PORT",
+    help="A client address of a running broker process. Repeat it for each replica.",
+)
+@click.option("--preferred", default="", metavar="NODE", help="The preferred leader.")
+@common_options
+def create(**options: Any) -> None:
+    """Create a replica group in running broker processes."""
+    from trimq.cli.admin import group
+
+    invoke(group.create, **options)
+
+
+@command.command()
+@_name
+@click.option("--to", multiple=True, metavar="BROKER", help="Who takes over. Repeatable.  [default: all others]")
+@click.option(
+    "--wait",
+    type=click.FloatRange(0),
+    default=600.0,
+    metavar="SECONDS",
+    help="For consumers to finish.  [default: 600]",
+)
+@dry_run_option
+@yes_option
+@common_options
+def drain(**options: Any) -> None:
+    """Move a replica group's work to the others.
+
+    New messages go to the other groups. Once every consumer group has read this one's messages, its logical queues drop
+    them. The exit status is 1 while something is left: then run it again.
+    """
+    from trimq.cli.admin import spread
+
+    plan_and_apply(spread.drain, f"Drain {options['group']}", **options)
+
+
+@command.command()
+@_name
+@click.option("--force", is_flag=True, help="Even if it is not drained, or is down for good.")
+@dry_run_option
+@yes_option
+@common_options
+def delete(**options: Any) -> None:
+    """Remove a drained replica group from the cluster.
+
+    Its files stay on disk, and its processes keep serving their other groups. If it has plain topics, the command first
+    watches them for 35 s.
+    """
+    from trimq.cli.admin import spread
+
+    plan_and_apply(spread.remove, f"Remove {options['group']}", **options)
+
+
+@command.command()
+@click.option("-c", "--cluster", help="Needed if the name server has several clusters.")
+@common_options
+def sync(**options: Any) -> None:
+    """Copy missing accounts and settings between replica groups.
+
+    Nothing is overwritten or deleted. All replica groups must be up.
+    """
+    from trimq.cli.admin import catalog
+
+    invoke(catalog.sync, **options)

@@ -1,0 +1,133 @@
+"""What the noun-verb commands share: calling the library, common options, and formats."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+
+from trimq.cli.connection import target
+from trimq.cli.output import confirm, echo, json_option, namesrv_option, print_json, run_async
+from trimq.errors import Denied
+
+if TYPE_CHECKING:
+    from trimq.admin.api import Admin
+    from trimq.admin.session import Outcome
+
+__all__ = [
+    "ago",
+    "body_preview",
+    "broker_option",
+    "call",
+    "common_options",
+    "confirm_on_cluster",
+    "count",
+    "dry_run_option",
+    "invoke",
+    "plan_and_apply",
+    "report",
+    "restriction",
+    "visible",
+]
+
+T = TypeVar("T")
+
+PREVIEW_BYTES = 200
+
+broker_option: Callable[[Any], Any] = click.option("-b", "--broker", help="Only in this replica group.")
+dry_run_option: Callable[[Any], Any] = click.option("--dry-run", is_flag=True, help="Only show what would change.")
+
+
+def common_options(command: Callable[..., None]) -> Any:  # Any: as click's own decorators
+    """Add `-n`, `--context` and `--json`."""
+    return namesrv_option(json_option(command))
+
+
+def call(namesrv: str, request: Callable[[Admin], Awaitable[T]]) -> T:
+    """The result of library calls on one connection. An error ends the command."""
+    from trimq.admin.api import open_admin
+
+    results: list[T] = []
+
+    async def run() -> None:
+        async with open_admin(namesrv) as admin:
+            results.append(await request(admin))
+
+    run_async(run)
+    return results[0]
+
+
+async def restriction(admin: Admin) -> str:
+    """Why this account cannot see the whole cluster; empty if it can."""
+    return await admin.session.inspect_refusal(next(iter((await admin.session.leaders()).values())))
+
+
+async def visible(admin: Admin, rows: list[T], what: str) -> list[T]:
+    """Brokers list only what the account has rights for: warn about that, and never present it as an empty list."""
+    if reason := await restriction(admin):
+        if not rows:
+            raise Denied(f"no {what} are visible: {reason}")
+        echo(f"warning: only {what} that this account has rights for are listed", err=True)
+    return rows
+
+
+def invoke(command: click.Command, **parameters: object) -> None:
+    """Run a command of `trimq admin`, with its defaults for the parameters that are left out."""
+    click.get_current_context().invoke(command, **parameters)
+
+
+def confirm_on_cluster(action: str, *consequences: str) -> None:
+    """`confirm`, naming the cluster: with saved contexts, it is not on the command line."""
+    confirm(f"{action} on {target()}?", *consequences)
+
+
+def plan_and_apply(command: click.Command, action: str, yes: bool, dry_run: bool, **parameters: object) -> None:
+    """Run a command of `trimq admin` that prints only its plan without `--yes`; confirm between the two."""
+    if dry_run or not (yes or parameters["as_json"]):
+        invoke(command, yes=False, **parameters)
+    if dry_run:
+        return
+    if not yes:
+        confirm_on_cluster(action)
+    invoke(command, yes=True, **parameters)
+
+
+def report(summary: str, outcomes: Sequence[Outcome], as_json: bool) -> None:
+    """Print a change that every replica group has made."""
+    if as_json:
+        print_json(
+            [
+                {
+                    "broker": each.broker,
+                    "changes": {key: {"before": before, "now": now} for key, (before, now) in each.changes.items()},
+                    "remark": each.remark,
+                }
+                for each in outcomes
+            ]
+        )
+        return
+    echo(f"{summary} in {', '.join(each.broker for each in outcomes)}")
+    for each in outcomes:
+        changes = [f"{key}: {before} -> {now}" for key, (before, now) in each.changes.items() if before != now]
+        for line in filter(None, [each.remark, *changes]):
+            echo(f"  {each.broker}: {line}")
+
+
+def count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"
+
+
+def ago(millis: int | None) -> str:
+    """How long ago a time was, roughly; empty if there is none."""
+    if not millis or millis < 0:
+        return ""
+    seconds = max(0, int(datetime.now().timestamp() - millis / 1000))
+    size, unit = next((each for each in ((86400, "d"), (3600, "h"), (60, "m")) if seconds >= 2 * each[0]), (1, "s"))
+    return f"{seconds // size}{unit} ago"
+
+
+def body_preview(body: bytes) -> str:
+    """The start of a body, for a table."""
+    return body[:PREVIEW_BYTES].decode("utf-8", "backslashreplace") + "..." * (len(body) > PREVIEW_BYTES)

@@ -1,0 +1,215 @@
+"""`trimq dlq`: see which messages failed and why, and send them again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import asdict
+from shlex import quote
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from trimq.cli import OrderedGroup
+from trimq.cli.nouns.common import ago, call, common_options, confirm_on_cluster, count, invoke, report, visible
+from trimq.cli.output import echo, print_json, print_table, yes_option
+
+if TYPE_CHECKING:
+    from trimq.admin.api import Admin
+    from trimq.admin.dead_letters import Buried, DeadLetterQueue, Reasons
+
+__all__ = ["command"]
+
+_group: Callable[[Any], Any] = click.argument("group")
+_to: Callable[[Any], Any] = click.option(
+    "--to",
+    type=click.Choice(["group", "topic"]),
+    default="group",
+    show_default=True,
+    help="To this consumer group only, or to the original topic and so to every group.",
+)
+
+
+@click.group("dlq", cls=OrderedGroup)
+def command() -> None:
+    """Dead letters: messages that a consumer group failed to process.
+
+    \b
+    Example:
+      trimq dlq list                     # which groups have some
+      trimq dlq show billing             # why they failed
+      trimq dlq redrive billing --all    # deliver them again
+    """
+
+
+async def _require_group(admin: Admin, group: str) -> None:
+    """A mistyped name must not look like a group without dead letters."""
+    from trimq.message.names import QUARANTINE_GROUP
+
+    if group != QUARANTINE_GROUP:
+        await admin.group_info(group)
+
+
+def _cause(error_type: str, reason: str) -> str:
+    return ": ".join(filter(None, (error_type, reason))) or "(none recorded)"
+
+
+@command.command("list")
+@click.argument("group", required=False)
+@click.option("-a", "--all", "redriven", is_flag=True, help="Include dead letters that were redriven.")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="With GROUP: at most N.  [default: 50]")
+@common_options
+def list_letters(group: str | None, redriven: bool, limit: int | None, namesrv: str, as_json: bool) -> None:
+    """List the groups that have dead letters, or those of GROUP.
+
+    A dead letter is open until it is redriven. The newest come first.
+    """
+    if group is not None:
+        _list_of_group(group, redriven, limit or 50, namesrv, as_json)
+        return
+    if limit is not None:
+        raise click.UsageError("--limit needs a GROUP")
+
+    async def read(admin: Admin) -> list[DeadLetterQueue]:
+        return await visible(admin, await admin.dead_letter_queues(), "dead letters")
+
+    queues = call(namesrv, read)
+    shown = sorted((each for each in queues if (each.total if redriven else each.open)), key=lambda each: -each.last_ms)
+    if as_json:
+        print_json([asdict(each) for each in shown])
+    elif shown:
+        print_table(["group", "open", "total", "latest"], [[q.group, q.open, q.total, ago(q.last_ms)] for q in shown])
+    else:
+        echo(f"no consumer group has {'' if redriven else 'open '}dead letters", err=True)
+
+
+def _list_of_group(group: str, redriven: bool, limit: int, namesrv: str, as_json: bool) -> None:
+    from trimq.cli.admin.dlq import _plain
+
+    async def read(admin: Admin) -> list[Buried]:
+        found: list[Buried] = []
+        cursor = ""
+        while len(found) <= limit:  # one more shows whether the list is complete
+            wanted = min(limit + 1 - len(found), 200)
+            page = await admin.browse_dead_letters(group, limit=wanted, only_open=not redriven, cursor=cursor)
+            found += page.letters
+            if not (cursor := page.cursor):
+                break
+        if not found:
+            await _require_group(admin, group)
+        return found
+
+    letters = call(namesrv, read)
+    if as_json:
+        print_json([_plain(each) for each in letters[:limit]])
+    elif letters:
+        rows = [
+            [
+                each.id,
+                ago(round(each.buried_at.timestamp() * 1000)),
+                each.topic,
+                "(redriven) " * each.redriven + _cause(each.error_type, each.reason),
+            ]
+            for each in letters[:limit]
+        ]
+        print_table(["id", "failed", "topic", "reason"], rows, clip=True)
+    else:
+        echo(f"{group} has no {'' if redriven else 'open '}dead letters", err=True)
+    if len(letters) > limit:
+        echo(f"only the newest {limit} are shown: raise --limit for more", err=True)
+
+
+@command.command()
+@_group
+@click.argument("id", required=False)
+@common_options
+def show(group: str, id: str | None, namesrv: str, as_json: bool) -> None:
+    """Show why a group's messages failed, or one dead letter in full."""
+    if id is not None:
+        from trimq.cli.admin.dlq import show_letter
+
+        invoke(show_letter, group=group, wanted=id, namesrv=namesrv, as_json=as_json)
+        return
+
+    async def read(admin: Admin) -> Reasons:
+        found = await admin.dead_letter_reasons(group)
+        if not found.reasons:
+            await _require_group(admin, group)
+        return found
+
+    found = call(namesrv, read)
+    if as_json:
+        print_json({"group": group, **asdict(found)})
+        return
+    for each in found.reasons:
+        echo(
+            _cause(each.error_type, each.reason),
+            f"  {each.open:,} open of {each.total:,}; the first {ago(each.first_ms)}, the latest {ago(each.last_ms)}",
+            f"  example: trimq dlq show {quote(group)} {quote(each.example_id)}",
+        )
+    if not found.reasons:
+        echo(f"{group} has no dead letters", err=True)
+    if not found.complete:
+        echo(f"only the newest {sum(each.total for each in found.reasons):,} dead letters were counted", err=True)
+
+
+@command.command()
+@_group
+@click.argument("ids", nargs=-1, metavar="[ID]...")
+@click.option("-a", "--all", "everything", is_flag=True, help="All open dead letters of the group.")
+@_to
+@common_options
+def redrive(ids: tuple[str, ...], everything: bool, **options: Any) -> None:
+    """Deliver dead letters again.
+
+    They start with a new first attempt. The exit status is 1 if any could not be sent.
+    """
+    from trimq.cli.admin.dlq import redrive_letters
+
+    if everything == bool(ids):
+        raise click.UsageError("give either the IDs of dead letters, or --all")
+    invoke(redrive_letters, ids=ids, everything=everything, **options)
+
+
+@command.command()
+@_group
+@click.argument("wanted", metavar="ID")
+@click.option("--body", help="The new body: text, @FILE, or - for standard input.")
+@click.option("--tag", help="The new tag; empty removes it.")
+@click.option("--key", "keys", multiple=True, help="Replaces all keys. Repeatable.")
+@click.option("--set", "changes", multiple=True, metavar="NAME=VALUE", help="A property; an empty value removes it.")
+@_to
+@common_options
+def edit(**options: Any) -> None:
+    """Redrive a corrected copy of one dead letter.
+
+    With a changed body it gets a new id, and the property ORIGIN_MESSAGE_ID has the old one.
+    """
+    from trimq.cli.admin.dlq import edit_letter
+
+    invoke(edit_letter, **options)
+
+
+@command.command()
+@_group
+@yes_option
+@common_options
+def purge(group: str, yes: bool, namesrv: str, as_json: bool) -> None:
+    """Delete all dead letters of a group."""
+    from trimq.message.names import dlq_topic
+
+    async def totals(admin: Admin) -> tuple[int, int]:
+        queues = await admin.dead_letter_queues(group)
+        if not queues:
+            await _require_group(admin, group)
+        return sum(each.total for each in queues), sum(each.open for each in queues)
+
+    total, still_open = call(namesrv, totals)
+    if not total:
+        echo("[]" if as_json else f"{group} has no dead letters")
+        return
+    if not yes:
+        at_stake = f"{group} has {count(total, 'dead letter')}, of which {still_open:,} never got redriven."
+        confirm_on_cluster("Delete them", at_stake)
+    report(
+        f"purged the dead letters of {group}", call(namesrv, lambda admin: admin.purge_topic(dlq_topic(group))), as_json
+    )

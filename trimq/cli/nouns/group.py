@@ -1,0 +1,393 @@
+"""`trimq group`: consumer groups, with their lag, members, settings and offsets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import asdict
+from shlex import quote
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import click
+
+from trimq.cli import OrderedGroup
+from trimq.cli.nouns.common import (
+    ago,
+    call,
+    common_options,
+    confirm_on_cluster,
+    count,
+    dry_run_option,
+    invoke,
+    report,
+    visible,
+)
+from trimq.cli.output import echo, fail, print_fields, print_json, print_table, yes_option
+from trimq.errors import BadRequest
+
+if TYPE_CHECKING:
+    from trimq.admin.api import Admin
+    from trimq.admin.session import Outcome
+    from trimq.client.model import Queue
+
+__all__ = ["command"]
+
+_group: Callable[[Any], Any] = click.argument("group")
+
+
+@click.group("group", cls=OrderedGroup)
+def command() -> None:
+    """Consumer groups: lag, members, settings and offsets.
+
+    For replica groups, see `trimq broker`.
+    """
+
+
+@command.command("list")
+@click.option("-t", "--topic", help="Only groups that read this topic, and their lag in it.")
+@click.option("-a", "--all", "system", is_flag=True, help="Include system groups.")
+@common_options
+def list_groups(topic: str | None, system: bool, namesrv: str, as_json: bool) -> None:
+    """List consumer groups, the one with the most lag first.
+
+    Lag is the number of messages that a group has yet to process, including its retries.
+    """
+    from trimq.admin.consumers import is_internal_group
+
+    async def read(admin: Admin) -> list[dict[str, Any]]:
+        if topic is not None:
+            await admin.topic_info(topic)  # a mistyped topic must not look like one without readers
+        groups = await admin.group_summaries(topic)
+        dead = {each.group: each.open for each in await admin.dead_letter_queues()}
+        rows = [
+            {
+                "group": each.group,
+                "lag": each.behind,
+                "members": each.consumers,
+                "topics": each.topics,
+                "dead_letters": dead.get(each.group, 0),
+                "warnings": each.warnings,
+            }
+            for each in sorted(groups, key=lambda each: (-each.behind, each.group))
+            if (system or not is_internal_group(each.group)) and (topic is None or each.topics)
+        ]
+        return await visible(admin, rows, "consumer groups")
+
+    rows = call(namesrv, read)
+    if as_json:
+        print_json(rows)
+    elif rows:
+        print_table(["group", "lag", "members", "topics", "dead letters"], [list(row.values())[:-1] for row in rows])
+        for row in rows:
+            _warn(row["group"], row["warnings"])
+    else:
+        echo("no consumer groups" + (f" read {topic}" if topic else ""), err=True)
+
+
+def _warn(group: str, warnings: Sequence[str]) -> None:
+    for warning in warnings:
+        echo(f"warning: {group}: {warning}", err=True)
+
+
+@command.command()
+@_group
+@click.option("-t", "--topic", default="", help="Only the lag in this topic.")
+@common_options
+def show(group: str, topic: str, namesrv: str, as_json: bool) -> None:
+    """Show a group's settings, members and lag in each queue."""
+
+    async def read(admin: Admin) -> dict[str, Any]:
+        info = await admin.group_info(group)
+        if topic:
+            await admin.topic_info(topic)
+        lag, members = await admin.lag(group, topic), await admin.group_members(group)
+        return {
+            "group": group,
+            "paused": not info.enabled,
+            "max_retries": info.max_retries,
+            "retry_delays": _delays((await admin.retry_policy(group)).delays),
+            "lag": lag.messages,
+            "retries": lag.retries,
+            "dead_letters": sum(each.open for each in await admin.dead_letter_queues(group)),
+            "members": sorted({each.client_id for each in members.members}),
+            "subscriptions": dict(members.subscriptions),
+            "warnings": list(members.warnings),
+            "queues": [
+                {
+                    "topic": each.queue.topic,
+                    "broker": each.queue.group,
+                    "queue": each.queue.id,
+                    "offset": each.consumer_offset,
+                    "end": each.end_offset,
+                    "lag": each.messages,
+                    "behind_since_ms": each.behind_since_ms or None,
+                }
+                for each in lag.queues
+            ],
+        }
+
+    found = call(namesrv, read)
+    if as_json:
+        print_json(found)
+        return
+    dead, retries = found["dead_letters"], found["retries"]
+    print_fields(
+        {
+            "group": group,
+            "state": "paused" if found["paused"] else "active" if found["members"] else "no members",
+            "lag": f"{found['lag']:,}" + (f", including {retries:,} to retry" if retries else ""),
+            "dead letters": f"{dead:,} (see why: trimq dlq show {quote(group)})" if dead else 0,
+            "members": ", ".join(found["members"]),
+            "subscriptions": ", ".join(f"{name} ({filter})" for name, filter in found["subscriptions"].items()),
+            "max retries": "no limit" if found["max_retries"] < 0 else found["max_retries"],
+            "retry delays": found["retry_delays"],
+        }
+    )
+    if found["queues"]:
+        echo()
+        print_table(
+            ["topic", "queue", "offset", "end", "lag", "behind since"],
+            [
+                [q["topic"], f"{q['broker']}:{q['queue']}", q["offset"], q["end"], q["lag"], ago(q["behind_since_ms"])]
+                for q in found["queues"]
+            ],
+        )
+    _warn(group, found["warnings"])
+
+
+def _delays(delays: Any) -> str:  # Any: `RetryPolicy.delays`
+    """As `--retry-delays` takes them."""
+    if delays is None:
+        return "default"
+    if isinstance(delays, Sequence):
+        return ",".join(f"{each:g}" for each in delays)
+    return "exponential:" + ",".join(f"{each:g}" for each in asdict(delays).values())
+
+
+@command.command()
+@_group
+@click.argument("client", required=False)
+@click.option("--stacks", is_flag=True, help="Ask each member what its threads or tasks are doing.")
+@common_options
+def members(group: str, client: str | None, stacks: bool, **options: Any) -> None:
+    """List a group's connected members, or inspect one.
+
+    With CLIENT, a member's id, it shows that member's queues, and its rates of success and failure.
+    """
+    from trimq.cli.admin.connections import consumer_connection, consumer_status
+
+    if client is None and not stacks:
+        invoke(consumer_connection, group=group, **options)
+    else:
+        invoke(consumer_status, group=group, client=client, stacks=stacks, **options)
+
+
+def _settings(command: Callable[..., None]) -> Callable[..., None]:
+    for option in (
+        click.option(
+            "--retry-delays",
+            metavar="SECONDS",
+            help="Between attempts: a list (1,10,60), exponential:FIRST,MAX,FACTOR, or default.",
+        ),
+        click.option(
+            "--max-retries",
+            type=click.IntRange(-1),
+            metavar="N",
+            help="Retries before a message becomes a dead letter; -1 for no limit.",
+        ),
+    ):
+        command = option(command)
+    return command
+
+
+def _retry_settings(retry_delays: str | None) -> dict[str, object]:
+    from trimq.cli.admin.consumer import _retry_delays
+
+    return (
+        {}
+        if retry_delays is None
+        else {
+            "groupRetryPolicy": _retry_delays(
+                click.get_current_context(), click.Option(["--retry-delays"]), retry_delays
+            )
+        }
+    )
+
+
+@command.command()
+@_group
+@_settings
+@common_options
+def create(group: str, max_retries: int | None, retry_delays: str | None, namesrv: str, as_json: bool) -> None:
+    """Create a consumer group.
+
+    By default, brokers also create a group when its first member connects.
+    """
+    settings = _retry_settings(retry_delays)
+
+    async def put(admin: Admin) -> list[Outcome]:
+        if any(each.name == group for each in await admin.list_groups(system=True)):
+            raise BadRequest(f"consumer group {group} already exists", advice="see trimq group update")
+        return await admin.update_group(group, max_retries=max_retries, settings=settings)
+
+    report(f"created consumer group {group}", call(namesrv, put), as_json)
+
+
+@command.command()
+@_group
+@_settings
+@click.option("--resume/--pause", "enabled", default=None, help="Allow or stop deliveries to the group.")
+@common_options
+def update(
+    group: str, max_retries: int | None, retry_delays: str | None, enabled: bool | None, namesrv: str, as_json: bool
+) -> None:
+    """Change a group's retry policy, or pause or resume it."""
+    if max_retries is None and retry_delays is None and enabled is None:
+        raise click.UsageError("nothing to change: give --max-retries, --retry-delays, --pause or --resume")
+    settings = _retry_settings(retry_delays)
+    outcomes = call(
+        namesrv,
+        lambda admin: admin.update_group(
+            group, enabled=enabled, max_retries=max_retries, settings=settings, create=False
+        ),
+    )
+    report(f"updated consumer group {group}", outcomes, as_json)
+
+
+@command.command()
+@_group
+@click.argument("topic")
+@click.option(
+    "--to",
+    required=True,
+    metavar="POSITION",
+    help="first, last, a time (2031-05-01T12:00, or 90m for that long ago), or with --queue an offset.",
+)
+@click.option("-q", "--queue", metavar="[BROKER:]NUMBER", help="Only this queue.")
+@dry_run_option
+@yes_option
+@common_options
+def reset(
+    group: str, topic: str, to: str, queue: str | None, dry_run: bool, yes: bool, namesrv: str, as_json: bool
+) -> None:
+    """Move a group's offsets, to replay or skip messages.
+
+    Members need not be stopped.
+
+    \b
+    Example:
+      trimq group reset billing orders --to 2h
+    """
+    from trimq.cli.admin.consumer import _place
+    from trimq.client.model import Start
+
+    position = _place(to)
+    if isinstance(position, int) and queue is None:
+        fail(f"--to {to} is an offset, which needs --queue; a time is like 2031-05-01T12:00 or 90m", 2)
+
+    async def preview(admin: Admin) -> dict[Queue, _Move]:
+        await admin.group_info(group)
+        changes = await admin.preview_reset(group, topic, Start.FIRST if isinstance(position, int) else position)
+        chosen = [each for each in changes if queue in (None, f"{each.queue.id}", _label(each.queue))]
+        if queue is not None and len(chosen) != 1:
+            known = ", ".join(_label(each.queue) for each in chosen or changes)
+            raise BadRequest(f"--queue {queue} does not name one queue of {topic}", advice=f"choose from {known}")
+        return {each.queue: _Move(each.current, position if isinstance(position, int) else each.new) for each in chosen}
+
+    moves = call(namesrv, preview)
+    if not dry_run:
+        if not yes:
+            confirm_on_cluster(f"Move {group} in {topic}", f"{group} would {_effect(moves.values())}.")
+        only = None if queue is None else next(iter(moves))
+        done = call(namesrv, lambda admin: admin.reset(group, topic, to=position, queue=only))
+        moves = {each: _Move(moves[each].old if each in moves else None, new) for each, new in done.items()}
+    ordered = sorted(moves.items(), key=lambda item: item[0])
+    if as_json:
+        print_json([{"broker": each.group, "queue": each.id, **move._asdict()} for each, move in ordered])
+        return
+    print_table(["queue", "old offset", "new offset"], [[_label(each), *move] for each, move in ordered])
+    echo(f"{group} {'would' if dry_run else 'will'} {_effect(moves.values())}")
+
+
+class _Move(NamedTuple):
+    old: int | None
+    new: int
+
+
+def _label(queue: Queue) -> str:
+    return f"{queue.group}:{queue.id}"
+
+
+def _effect(moves: Collection[_Move]) -> str:
+    steps = [each.new - each.old for each in moves if each.old is not None]
+    back, forward = -sum(step for step in steps if step < 0), sum(step for step in steps if step > 0)
+    effects = [f"replay {count(back, 'message')}"] * bool(back) + [f"skip {count(forward, 'message')}"] * bool(forward)
+    if unread := len(moves) - len(steps):
+        effects.append(f"get its first offset in {count(unread, 'queue')}")
+    return " and ".join(effects) or "stay where it is"
+
+
+@command.command()
+@_group
+@click.argument("topic")
+@dry_run_option
+@yes_option
+@common_options
+def skip(**options: Any) -> None:
+    """Skip a group's backlog in a topic.
+
+    This is `reset --to last`. Pending retries are still delivered.
+    """
+    invoke(reset, to="last", **options)
+
+
+@command.command()
+@click.argument("source")
+@click.argument("destination")
+@click.option("-t", "--topic", default="", help="Only in this topic.")
+@yes_option
+@common_options
+def clone(source: str, destination: str, yes: bool, **options: Any) -> None:
+    """Copy one group's offsets to another group."""
+    from trimq.cli.admin import consumer
+
+    if not yes:
+        confirm_on_cluster(f"Replace the offsets of {destination} with those of {source}")
+    invoke(consumer.clone, source=source, destination=destination, **options)
+
+
+@command.command()
+@_group
+@click.option("--at", required=True, metavar="TIME", help="As in 2031-05-01T12:00, or 90m for that long ago.")
+@click.option("--into", metavar="GROUP", help="Also start this new consumer group at those offsets.")
+@click.option("-t", "--topic", "topics", multiple=True, help="Only this topic. Repeatable.")
+@common_options
+def history(into: str | None, **options: Any) -> None:
+    """Show the offsets that a group had at a past time."""
+    from trimq.cli.admin import consumer
+
+    if into is None:
+        invoke(consumer.history, **options)
+    else:
+        invoke(consumer.replay, into=into, **options)
+
+
+@command.command()
+@_group
+@click.option("--keep-offsets", is_flag=True, help="Keep its offsets, for a later group of the same name.")
+@yes_option
+@common_options
+def delete(group: str, keep_offsets: bool, yes: bool, namesrv: str, as_json: bool) -> None:
+    """Delete a group, its offsets, retries and dead letters."""
+
+    async def at_stake(admin: Admin) -> list[str]:
+        await admin.group_info(group)
+        lag, dead = await admin.lag(group), sum(each.total for each in await admin.dead_letter_queues(group))
+        lines = [f"{group} has a lag of {count(lag.messages, 'message')}, and {count(dead, 'dead letter')}."]
+        if connected := len({each.client_id for each in (await admin.group_members(group)).members}):
+            lines.append(f"It has {count(connected, 'connected member')}, which may create it again.")
+        return lines
+
+    if not yes:
+        confirm_on_cluster(f"Delete consumer group {group}", *call(namesrv, at_stake))
+    outcomes = call(namesrv, lambda admin: admin.delete_group(group, offsets=not keep_offsets))
+    report(f"deleted consumer group {group}", outcomes, as_json)

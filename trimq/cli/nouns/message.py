@@ -1,0 +1,157 @@
+"""`trimq message`: find and inspect stored messages, and cancel delayed ones. No offsets change."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from trimq.cli import OrderedGroup
+from trimq.cli.nouns.common import ago, body_preview, call, common_options, confirm_on_cluster, count, invoke
+from trimq.cli.output import echo, print_json, print_table, read_time, yes_option
+
+if TYPE_CHECKING:
+    from trimq.admin.api import Admin
+    from trimq.client.model import Received
+
+__all__ = ["command"]
+
+_id: Callable[[Any], Any] = click.argument("id")
+_topic: Callable[[Any], Any] = click.option(
+    "-t", "--topic", default="", help="The message's topic. Required, unless ID is an offset id."
+)
+_since: Callable[[Any], Any] = click.option(
+    "--since", metavar="TIME", help="Stored at or after this time: 2031-05-01T12:00, or 2h (ago)."
+)
+
+
+@click.group("message", cls=OrderedGroup)
+def command() -> None:
+    """Stored messages: find and inspect them, without consuming them.
+
+    To send or follow messages, see `trimq send` and `trimq consume`.
+    """
+
+
+def _print(messages: Sequence[Received], as_json: bool) -> None:
+    from trimq.cli.admin.browse import fields
+
+    if as_json:
+        print_json([fields(each) for each in messages])
+    elif messages:
+        rows = [[m.id, ago(m.stored_ms), f"[{m.tag}] " * bool(m.tag) + body_preview(m.body)] for m in messages]
+        print_table(["id", "stored", "[tag] body"], rows, clip=True)
+    else:
+        echo("no messages found", err=True)
+
+
+@command.command("list")
+@click.argument("topic")
+@click.option("--contains", default="", metavar="TEXT", help="Only messages whose body contains this text.")
+@_since
+@click.option("--limit", type=click.IntRange(1), default=20, metavar="N", help="At most N.  [default: 20]")
+@common_options
+def list_messages(topic: str, contains: str, since: str | None, limit: int, namesrv: str, as_json: bool) -> None:
+    """List a topic's newest messages, or search their bodies.
+
+    The newest come first; with --since, the oldest.
+    """
+    start = None if since is None else read_time(since, "--since")
+    text = contains.encode("utf-8", "surrogateescape")
+
+    async def read(admin: Admin) -> list[Received]:
+        found: list[Received] = []
+        cursor = ""
+        while len(found) < limit:
+            wanted = min(limit - len(found), 200)
+            page = await admin.browse(topic, limit=wanted, contains=text, since=start, cursor=cursor)
+            found += page.messages
+            if not (cursor := page.cursor):
+                break
+        return found
+
+    _print(call(namesrv, read), as_json)
+
+
+@command.command()
+@click.argument("topic")
+@click.argument("key")
+@_since
+@click.option("--until", metavar="TIME", help="Stored up to this time.")
+@click.option("--limit", type=click.IntRange(1, 64), default=64, metavar="N", help="At most N.  [default: 64]")
+@common_options
+def search(topic: str, key: str, since: str | None, until: str | None, limit: int, namesrv: str, as_json: bool) -> None:
+    """Find messages by key or id, the newest first.
+
+    This uses an index. To search bodies, use `trimq message list --contains`.
+    """
+    start = None if since is None else read_time(since, "--since")
+    end = None if until is None else read_time(until, "--until")
+    _print(call(namesrv, lambda admin: admin.find(topic, key, since=start, until=end, limit=limit)), as_json)
+
+
+@command.command()
+@_id
+@_topic
+@common_options
+def show(**options: Any) -> None:
+    """Show one message with its properties."""
+    from trimq.cli.admin import message
+
+    invoke(message.show, **options)
+
+
+@command.command()
+@_id
+@_topic
+@common_options
+def track(**options: Any) -> None:
+    """Show which consumer groups have consumed a message."""
+    from trimq.cli.admin import message
+
+    invoke(message.track, **options)
+
+
+@command.command()
+@_id
+@click.option("--trace-topic", default="RMQ_SYS_TRACE_TOPIC", show_default=True, help="Where clients write traces.")
+@common_options
+def trace(**options: Any) -> None:
+    """Show who sent and received a message, and how long it took.
+
+    ID may also be a key. Only clients that have tracing enabled appear.
+    """
+    from trimq.cli.admin import message
+
+    invoke(message.trace, **options)
+
+
+@command.command()
+@click.argument("topic", required=False)
+@click.option(
+    "--limit", "count", type=click.IntRange(1, 100_000), default=100, metavar="N", help="At most N.  [default: 100]"
+)
+@common_options
+def delayed(**options: Any) -> None:
+    """List delayed messages that are not due yet."""
+    from trimq.cli.admin import message
+
+    invoke(message.timer_list, **options)
+
+
+@command.command()
+@click.argument("topic")
+@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@yes_option
+@common_options
+def cancel(topic: str, ids: tuple[str, ...], yes: bool, **options: Any) -> None:
+    """Cancel delayed messages, so that they are never delivered.
+
+    The exit status is 1 if any of them was not waiting.
+    """
+    from trimq.cli.admin import message
+
+    if not yes:
+        confirm_on_cluster(f"Cancel {count(len(set(ids)), 'delayed message')} of {topic}")
+    invoke(message.timer_cancel, topic=topic, ids=ids, **options)

@@ -1,0 +1,323 @@
+"""`trimq topic`: list, inspect, create, change and delete topics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from trimq.cli import OrderedGroup
+from trimq.cli.nouns.common import (
+    ago,
+    broker_option,
+    call,
+    common_options,
+    confirm_on_cluster,
+    count,
+    dry_run_option,
+    invoke,
+    plan_and_apply,
+    report,
+    restriction,
+    visible,
+)
+from trimq.cli.output import echo, fail, print_fields, print_json, print_table, read_time, yes_option
+from trimq.errors import BadRequest
+
+if TYPE_CHECKING:
+    from trimq.admin.api import Admin
+    from trimq.admin.session import Outcome
+    from trimq.admin.topics import TopicDetails, TopicInfo
+
+__all__ = ["command"]
+
+PERMISSIONS = {"read-write": 6, "read": 4, "write": 2}
+
+_topic: Callable[[Any], Any] = click.argument("topic")
+_age: Callable[[Any], Any] = click.option("--age", metavar="DURATION", help="Delete messages at this age, as in 2d.")
+_queue_size: Callable[[Any], Any] = click.option(
+    "--queue-size", metavar="SIZE", help="Delete the oldest messages of a queue that exceeds this size, as in 500MiB."
+)
+
+
+@click.group("topic", cls=OrderedGroup)
+def command() -> None:
+    """Topics: list, inspect, create, change and delete them."""
+
+
+def _summary(info: TopicInfo) -> dict[str, Any]:
+    traits = [info.kind, "logical" * bool(info.logical_queues), "compacted" * info.compacted]
+    traits += [info.type.lower()] if info.type.upper() not in ("", "NORMAL") else []
+    return {
+        "topic": info.name,
+        "kind": ", ".join(filter(None, traits)) or "plain",
+        "queues": info.queues,
+        "permission": next((name for name, bits in PERMISSIONS.items() if bits == info.perm & 6), "none"),
+        "retention": asdict(info.retention),
+        "brokers": sorted(info.brokers),
+    }
+
+
+def _retention(info: TopicInfo) -> str:
+    age, queue_size = info.retention.age, info.retention.queue_size
+    return ", ".join(filter(None, [age, queue_size and f"{queue_size} per queue"])) or "default"
+
+
+@command.command("list")
+@click.option("-a", "--all", "system", is_flag=True, help="Include system, retry and dead-letter topics.")
+@common_options
+def list_topics(system: bool, namesrv: str, as_json: bool) -> None:
+    """List topics."""
+
+    async def read(admin: Admin) -> list[tuple[TopicInfo, int]]:
+        topics = await visible(admin, await admin.list_topics(system=system), "topics")
+        if await restriction(admin):  # it cannot request the totals
+            return [(each, sum(queue.messages for queue in await admin.topic_queues(each.name))) for each in topics]
+        totals = await admin.topic_totals()
+        return [(each, totals[each.name].messages if each.name in totals else 0) for each in topics]
+
+    topics = call(namesrv, read)
+    if as_json:
+        print_json([{**_summary(each), "messages": messages} for each, messages in topics])
+    elif topics:
+        print_table(
+            ["topic", "queues", "messages", "kind", "retention"],
+            [[each.name, each.queues, messages, _summary(each)["kind"], _retention(each)] for each, messages in topics],
+        )
+    else:
+        echo("no topics (--all includes system topics)", err=True)
+
+
+@command.command()
+@_topic
+@common_options
+def show(topic: str, namesrv: str, as_json: bool) -> None:
+    """Show a topic's settings, queues and consumer groups."""
+
+    async def read(admin: Admin) -> tuple[TopicDetails, dict[str, int]]:
+        details = await admin.describe_topic(topic)
+        return details, {group: (await admin.lag(group, topic)).messages for group in details.readers}
+
+    details, lags = call(namesrv, read)
+    summary, queues = _summary(details.info), details.queues
+    if as_json:
+        rows = [
+            {"broker": q.queue.group, "queue": q.queue.id, "first": q.first, "end": q.end, "last_ms": q.last_ms or None}
+            for q in queues
+        ]
+        figures = {"messages": details.messages, "per_second": details.rate.per_second}
+        print_json({**summary, **figures, "offsets": rows, "groups": [{"group": g, "lag": n} for g, n in lags.items()]})
+        return
+    print_fields(
+        {
+            **summary,
+            "retention": _retention(details.info),
+            "brokers": " ".join(summary["brokers"]),
+            "messages": f"{details.messages:,}",
+            "rate": f"{details.rate.per_second:,.1f}/s over the last minute",
+        }
+    )
+    echo()
+    print_table(
+        ["queue", "first offset", "end offset", "messages", "last message"],
+        [[f"{q.queue.group}:{q.queue.id}", q.first, q.end, q.messages, ago(q.last_ms)] for q in queues],
+    )
+    echo()
+    if lags:
+        print_table(["consumer group", "lag"], lags.items())
+    else:
+        echo("no consumer group reads it")
+
+
+@command.command()
+@_topic
+@click.option(
+    "-q", "--queues", type=click.IntRange(1), default=8, metavar="N", help="Queues in each replica group.  [default: 8]"
+)
+@click.option("--compacted", is_flag=True, help="Keep the latest message of each key forever.")
+@click.option("--priority", is_flag=True, help="Pop consumers get higher priorities first. Each queue is one priority.")
+@_age
+@_queue_size
+@broker_option
+@click.option("--if-missing", is_flag=True, help="Do nothing, and succeed, if the topic exists.")
+@common_options
+def create(
+    topic: str,
+    queues: int,
+    compacted: bool,
+    priority: bool,
+    age: str | None,
+    queue_size: str | None,
+    broker: str | None,
+    if_missing: bool,
+    namesrv: str,
+    as_json: bool,
+) -> None:
+    """Create a topic.
+
+    For logical queues, which can move between replica groups, use `trimq topic spread` instead.
+    """
+    from trimq.admin.placement import not_drained
+    from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_BYTES, KEEP_TIME
+
+    settings = {CLEANUP_POLICY: COMPACTION if compacted else None, "message.type": "PRIORITY" if priority else None}
+    settings |= {KEEP_TIME: age, KEEP_BYTES: queue_size}
+    if any("," in (value or "") for value in settings.values()):
+        fail("--age and --queue-size take a number with its unit, as in 2d or 1.5GiB", 2)
+    attributes = ",".join(f"+{name}={value}" for name, value in settings.items() if value not in (None, "off"))
+
+    async def put(admin: Admin) -> list[Outcome]:
+        known = [each.name for each in (await admin.cluster()).groups]
+        holders = [name for each in await admin.list_topics(system=True) if each.name == topic for name in each.brokers]
+        if holders and broker in (None, *holders):
+            if if_missing:
+                return []
+            lacking = "" if broker else ", ".join(name for name in known if name not in holders)
+            advice = f"--broker adds it to {lacking}" if lacking else "trimq topic update changes it"
+            raise BadRequest(f"topic {topic} already exists in {', '.join(holders)}", advice=advice)
+        if holders and (info := await admin.topic_info(topic)).logical_queues:
+            raise BadRequest(f"{topic} has logical queues", advice="trimq topic spread moves them")
+        if holders and info.compacted:
+            raise BadRequest(f"{topic} is compacted, and its keys must not move from {', '.join(holders)}")
+        active = [] if broker else await not_drained(admin.session, known)
+        outcomes: list[Outcome] = []
+        for name in active if 0 < len(active) < len(known) else [broker]:
+            outcomes += await admin.put_topic(
+                topic, read_queues=queues, write_queues=queues, attributes=attributes, broker=name
+            )
+        return outcomes
+
+    outcomes = call(namesrv, put)
+    if outcomes or as_json:
+        report(f"created topic {topic} with {count(queues, 'queue')}{' each' * (len(outcomes) > 1)}", outcomes, as_json)
+    else:
+        echo(f"topic {topic} already exists, and is unchanged")
+
+
+@command.command()
+@_topic
+@click.option("-q", "--queues", type=click.IntRange(1), metavar="N", help="Queues in each replica group.")
+@click.option("--permission", type=click.Choice(list(PERMISSIONS)), help="What clients may do with it.")
+@broker_option
+@common_options
+def update(
+    topic: str, queues: int | None, permission: str | None, broker: str | None, namesrv: str, as_json: bool
+) -> None:
+    """Change a topic's number of queues or its permission.
+
+    Another number of queues sends order keys to other queues. Queues that have unread messages are not removed.
+    """
+    if queues is None and permission is None:
+        raise click.UsageError("nothing to change: give --queues or --permission")
+    perm = None if permission is None else PERMISSIONS[permission]
+    outcomes = call(namesrv, lambda admin: admin.update_topic(topic, queues=queues, perm=perm, broker=broker))
+    report(f"updated topic {topic}", outcomes, as_json)
+
+
+@command.command()
+@_topic
+@_age
+@_queue_size
+@broker_option
+@yes_option
+@common_options
+def retention(
+    topic: str, age: str | None, queue_size: str | None, broker: str | None, yes: bool, namesrv: str, as_json: bool
+) -> None:
+    """Show or set how long a topic keeps messages.
+
+    Messages over a limit are deleted, read or not. The value `off` removes a limit. The broker's fileReservedTime
+    applies in any case.
+    """
+    if age is None and queue_size is None:
+        from trimq.cli.admin.topic import topic_retention
+
+        invoke(topic_retention, topic=topic, broker=broker, namesrv=namesrv, as_json=as_json)
+        return
+    if not yes and {age, queue_size} - {None, "off"}:
+        warning = "Messages over the limit will be deleted, read or not."
+        confirm_on_cluster(f"Limit topic {topic}", *_at_stake(namesrv, topic, broker), warning)
+    outcomes = call(namesrv, lambda admin: admin.set_retention(topic, age=age, queue_size=queue_size, broker=broker))
+    report(f"set the retention of {topic}", outcomes, as_json)
+
+
+def _at_stake(namesrv: str, topic: str, broker: str | None) -> Sequence[str]:
+    async def read(admin: Admin) -> Sequence[str]:
+        await admin.topic_info(topic)  # nothing to confirm if it does not exist
+        messages = sum(each.messages for each in await admin.topic_queues(topic, broker=broker))
+        readers = await admin.topic_readers(topic, broker=broker)
+        return [
+            f"{topic} has {count(messages, 'message')}{f' in {broker}' if broker else ''}.",
+            f"Consumer groups that read it: {', '.join(readers) or 'none'}.",
+        ]
+
+    return call(namesrv, read)
+
+
+@command.command()
+@_topic
+@click.option("--before", metavar="TIME", help="Only messages stored before this time: 2031-05-01T12:00, or 2h (ago).")
+@broker_option
+@yes_option
+@common_options
+def purge(topic: str, before: str | None, broker: str | None, yes: bool, namesrv: str, as_json: bool) -> None:
+    """Delete a topic's messages, but keep the topic."""
+    until = None if before is None else read_time(before, "--before")
+    if not yes:
+        which = (
+            "all its messages" if until is None else f"its messages before {until.astimezone():%Y-%m-%d %H:%M:%S %Z}"
+        )
+        confirm_on_cluster(f"Delete {which}", *_at_stake(namesrv, topic, broker))
+    report(
+        f"purged topic {topic}",
+        call(namesrv, lambda admin: admin.purge_topic(topic, before=until, broker=broker)),
+        as_json,
+    )
+
+
+@command.command()
+@_topic
+@broker_option
+@yes_option
+@common_options
+def delete(topic: str, broker: str | None, yes: bool, namesrv: str, as_json: bool) -> None:
+    """Delete a topic, its messages and its consumers' offsets."""
+    if not yes:
+        confirm_on_cluster(f"Delete topic {topic}", *_at_stake(namesrv, topic, broker))
+    report(f"deleted topic {topic}", call(namesrv, lambda admin: admin.delete_topic(topic, broker=broker)), as_json)
+
+
+@command.command()
+@_topic
+@click.option(
+    "-q", "--queues", type=click.IntRange(1), metavar="N", help="Create it with N queues in all, or add some."
+)
+@click.option("--on", multiple=True, metavar="BROKER", help="Repeatable.  [default: all but drained replica groups]")
+@click.option("-c", "--cluster", help="Needed if the name server has several clusters.")
+@dry_run_option
+@yes_option
+@common_options
+def spread(topic: str, on: tuple[str, ...], **options: Any) -> None:
+    """Create logical queues, or balance them over replica groups.
+
+    Logical queues move between replica groups without copying messages.
+    """
+    from trimq.cli.admin import spread
+
+    plan_and_apply(spread.spread, f"Spread {topic}", name=topic, groups=on, **options)
+
+
+@command.command()
+@_topic
+@click.argument("queue", type=click.IntRange(0))
+@click.option("--to", required=True, metavar="BROKER", help="The replica group that gets it.")
+@dry_run_option
+@yes_option
+@common_options
+def move(topic: str, queue: int, **options: Any) -> None:
+    """Move one logical queue to another replica group."""
+    from trimq.cli.admin import spread
+
+    plan_and_apply(spread.move, f"Move queue {queue} of {topic}", name=topic, queue=queue, **options)
