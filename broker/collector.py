@@ -1,20 +1,24 @@
-"""Tunes the garbage collector for a server process."""
+"""Tunes the garbage collector and the allocator for a server process."""
 
 from __future__ import annotations
 
 import gc
 
 from broker.config import peers_parser as peers_parser
+from trimq.platform import return_large_blocks
 
 __all__ = ["quiet_collector"]
 
 
 GC_THRESHOLD = 50_000
 """Young objects before a collection: requests make many that die at once, and a pause is close to a missed beat."""
+LARGE_BLOCK_BYTES = 2 << 20
+"""Above the size of a full entry, and below that of the buffers in which a snapshot sorts the indexes."""
 
 
 def quiet_collector() -> None:
     """Freeze start-up objects, so that the garbage collector skips them."""
+    return_large_blocks(LARGE_BLOCK_BYTES)
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD, 50, 100)

@@ -25,6 +25,7 @@ __all__ = [
     "first_ephemeral_port",
     "open_counter",
     "raise_open_files_limit",
+    "return_large_blocks",
     "runs_with",
     "sync_data",
     "sync_file",
@@ -42,6 +43,20 @@ else:
 
     def write_parts(fd: int, parts: Sequence[bytes | memoryview], /) -> int:  # type: ignore[misc, unused-ignore]
         return os.write(fd, b"".join(parts))
+
+
+def return_large_blocks(size: int) -> None:
+    """Have glibc give freed blocks of `size` bytes or more back to the system. Other C libraries already do.
+
+    Left to itself, it raises that threshold to the largest block freed so far, up to 32 MiB, and keeps what is below.
+    """
+    if sys.platform == "linux":
+        import ctypes
+
+        if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+            trim_threshold, mmap_threshold = -1, -3
+            mallopt(mmap_threshold, size)
+            mallopt(trim_threshold, 4 * size)
 
 
 def raise_open_files_limit() -> int | None:

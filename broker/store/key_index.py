@@ -366,12 +366,10 @@ def _pack(path: str, sealing: KeySealing, lineage: int) -> tuple[list[bytes], _S
     data = sorted_entries(sealing.hashes, sealing.seconds, sealing.positions)
     count = len(sealing.hashes)
     fence, crcs = array("I"), array("I")
-    blocks: list[bytes] = []
+    view = memoryview(data)
     for at in range(0, len(data), _FENCE_ENTRIES * _ENTRY.size):
-        block = data[at : at + _FENCE_ENTRIES * _ENTRY.size]
-        fence.append(_ENTRY.unpack_from(block)[0])
-        crcs.append(crc32(block))
-        blocks.append(block)
+        fence.append(_ENTRY.unpack_from(data, at)[0])
+        crcs.append(crc32(view[at : at + _FENCE_ENTRIES * _ENTRY.size]))
     tail = struct.pack(f">{2 * len(fence)}I", *fence, *crcs)
     seconds = set(sealing.seconds)
     oldest, newest = min(seconds, default=0), max(seconds, default=0)
@@ -379,7 +377,7 @@ def _pack(path: str, sealing: KeySealing, lineage: int) -> tuple[list[bytes], _S
         _MAGIC, _VERSION, lineage, sealing.first, sealing.last, count, oldest, newest, crc32(tail)
     )  # fmt: skip
     sealed = _Sealed(path, sealing.first, sealing.last, count, oldest, newest, fence, crcs)
-    return [head, _U32.pack(crc32(head)), *blocks, tail], sealed
+    return [head, _U32.pack(crc32(head)), data, tail], sealed
 
 
 def sort_hashes_plainly(hashes: array[int]) -> array[int]:
