@@ -35,6 +35,7 @@ from typing import Final
 
 import trio
 
+from broker.accounts import TOPIC
 from broker.auth.rights import READ, SEND
 from broker.features.delay import IDLE_S, DeliveryLoop
 from broker.features.delay_routing import (
@@ -530,15 +531,9 @@ class TimerProcessor(Feature):
     ) -> Record | None:
         """The one of these that has the id, is for this topic, and waits; with `due_ms`, for that time."""
         for position in positions:
-            await trio.lowlevel.checkpoint()
-            try:
-                record = unpack_record(await self._store.read_record(position))
-            except TierError as error:
-                raise Refused(ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}") from None
-            except (RecordError, StoreError, OSError):
-                continue
+            record = await self._record_at(position)
             if (
-                record.topic == TIMER_TOPIC.encode()
+                record is not None
                 and due_ms in (None, due_of(record))
                 and properties.get(record.properties, b"UNIQ_KEY") == unique.encode()
                 and properties.get(record.properties, b"REAL_TOPIC") == topic.encode()
@@ -547,6 +542,17 @@ class TimerProcessor(Feature):
             ):
                 return record
         return None
+
+    async def _record_at(self, position: int) -> Record | None:
+        """The timed message that an index names; None if it is deleted, or the hit was another message's."""
+        await trio.lowlevel.checkpoint()
+        try:
+            record = unpack_record(await self._store.read_record(position))
+        except TierError as error:
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}") from None
+        except (RecordError, StoreError, OSError):
+            return None
+        return record if record.topic == TIMER_TOPIC.encode() else None
 
     # --- a send that cancels
 
@@ -590,6 +596,9 @@ class TimerProcessor(Feature):
         """Code 9020: what waits, in pages. A page may be empty and yet have a next one."""
         header = ListTimersHeader.from_ext(request.ext)
         await self._replicator.barrier()
+        if header.key:
+            keyed = [each for each in await self._with_key(header.key) if self._access.sees(request, TOPIC, each.topic)]
+            return request.success(ListTimersResponse().to_ext(), body=TimerList(messages=keyed).to_json())
         info = self._state.topics.get(TIMER_TOPIC.encode())
         waiting = self._timer.waiting()
         first, queue, offset = self._cursor(header.after)
@@ -619,6 +628,16 @@ class TimerProcessor(Feature):
         total = sum(end - start for start, end in waiting.values())
         body = TimerList(messages=found, waiting=total).to_json()
         return request.success(ListTimersResponse(next=following).to_ext(), body=body)
+
+    async def _with_key(self, key: str) -> list[TimedMessage]:
+        """The waiting ones among the newest messages with this key or unique id."""
+        found: list[TimedMessage] = []
+        for position in await self._filed(key):
+            record = await self._record_at(position)
+            shown = None if record is None else self._shown(record, "")
+            if shown is not None and key in (shown.msgId, *shown.keys.split(" ")):
+                found.append(shown)
+        return found
 
     def _cursor(self, after: str) -> tuple[int, int, int]:
         """First queue of the whole walk, queue and offset to go on at."""

@@ -355,6 +355,22 @@ async def test_listing_names_what_waits_by_topic_and_in_pages(autojump_clock: Mo
         assert bad.code == ResponseCode.INVALID_PARAMETER
 
 
+@asynchronous
+async def test_listing_by_key_finds_waiting_messages_of_any_topic(autojump_clock: MockClock) -> None:
+    async with open_local(timer_roll_s=5) as (_, user, _world):
+        await send_timed(user, b"x", topic="A", id="soon", KEYS="k", TIMER_DELAY_SEC="2")
+        await send_timed(user, b"x", topic="B", id="far", KEYS="j k", TIMER_DELAY_SEC="9000")
+        await send_timed(user, b"x", topic="B", id="other", KEYS="j", TIMER_DELAY_SEC="9000")
+
+        async def with_key() -> list[tuple[str, str]]:
+            response = await user.request(RequestCode.LIST_TIMERS, ListTimersHeader(topic="C", key="k").to_ext())
+            return sorted((each.topic, each.msgId) for each in TimerList.from_json(response.body).messages)
+
+        assert await with_key() == [("A", "soon"), ("B", "far")]
+        await trio.sleep(12)  # the far one is rewritten meanwhile
+        assert await with_key() == [("B", "far")]
+
+
 # --- through failures
 
 

@@ -26,7 +26,7 @@ from trimq.testing.cluster import ClusterThread
 ROOT = Path(__file__).resolve().parents[2]
 REQUIREMENTS = ["fastapi", "uvicorn", "celery>=5.3,<6", "django>=5,<7", "psycopg[binary]>=3.1,<4"]
 WITHIN_S = 120
-CELERY = Block("frameworks", "from celery")
+CELERY = Block("celery", "from celery")
 MIGRATION = Block("frameworks", "from trimq import outbox")
 
 pytestmark = pytest.mark.interop
@@ -147,25 +147,6 @@ def test_celery_as_the_manual_has_it(python: Path, mq_cluster: ClusterThread) ->
     subprocess.run([python, "-c", program], check=True)
     with blocking.connect(mq_cluster.namesrv) as mq, mq.pull() as reader:
         assert [json.loads(each.body)["headers"]["task"] for each in reader.iterate("celery")] == ["bill"]
-
-
-REQUEUE = """
-import sys
-import kombu
-import trimq.celery
-
-with kombu.Connection(f"trimq://{sys.argv[1]}") as connection, connection.SimpleQueue("tasks") as tasks:
-    tasks.put("task")
-    for _ in range(20):
-        tasks.get(timeout=10).requeue()
-    task = tasks.get(timeout=10)
-    assert task.payload == "task"
-    task.ack()
-"""
-
-
-def test_a_requeued_task_uses_no_attempts(python: Path, mq_cluster: ClusterThread) -> None:
-    subprocess.run([python, "-c", REQUEUE, mq_cluster.namesrv], check=True)
 
 
 MIGRATE = """

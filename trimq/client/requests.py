@@ -50,6 +50,8 @@ from trimq.wire.headers.pop import (
     INIT_MAX,
     INIT_MIN,
     LARGE_COUNT_MAX,
+    NotificationHeader,
+    NotificationResponse,
     PopHeader,
     PopResponse,
 )
@@ -309,13 +311,13 @@ class BrokerApi:
                 return True
         return False
 
-    async def timers(self, group: str, topic: str, limit: int) -> list[Timed]:
-        """What waits in one replica group; of one topic, or of all ("")."""
+    async def timers(self, group: str, topic: str, limit: int, *, key: str = "") -> list[Timed]:
+        """The timers of one replica group: of one topic, or of all (""). With a `key`, those of any topic."""
         found: list[Timed] = []
         after = ""
         while len(found) < limit:
             most = min(TIMERS_PAGE, limit - len(found))
-            header = ListTimersHeader(topic=topic, max_num=most, after=after, bname=group)
+            header = ListTimersHeader(topic=topic, max_num=most, after=after, key=key, bname=group)
             response = await self._request(group, RequestCode.LIST_TIMERS, header.to_ext())
             found += [
                 Timed(
@@ -577,6 +579,33 @@ class PopApi:
         head = PopResponse.from_ext(response.ext)
         found = read_popped(response.ext, response.body, group, topic, self._group)
         return found, head.large_pops and head.rest_num > 0
+
+    async def has_messages(self, group: str, topic: str, *, hold_s: float) -> bool:
+        """Wait up to `hold_s` until a pop would find something. Takes nothing, so it is safe to cancel."""
+        header = NotificationHeader(
+            consumer_group=self._group,
+            topic=topic,
+            queue_id=ANY_QUEUE,
+            poll_time=round(hold_s * 1000),
+            born_time=self._instance.clock.wall_ms(),
+            bname=group,
+        )
+        failure = Disconnected(f"no address of {group} is known")
+        for addr in self._instance.targets(group):
+            try:
+                with anyio.fail_after(hold_s + HOLD_MARGIN_S):
+                    link = await self._instance.links.get(addr)
+                    response = await link.channel.invoke(Command(code=RequestCode.NOTIFICATION, ext=header.to_ext()))
+            except TimeoutError:
+                raise Disconnected(f"{addr} did not respond within {hold_s + HOLD_MARGIN_S:g} s") from None
+            except Disconnected as error:
+                failure = error
+                continue
+            self._instance.note_leader(self._instance.routes.group(group), response)
+            if response.code != ResponseCode.SUCCESS:
+                raise refusal(response, addr)
+            return NotificationResponse.from_ext(response.ext).has_msg
+        raise failure
 
     async def _request(self, link: Link, group: str, topic: str, header: PopHeader) -> Command:
         """As `Channel.invoke`; but who is cancelled meanwhile leaves nobody's messages behind.

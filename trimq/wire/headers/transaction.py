@@ -59,6 +59,8 @@ class ListTimersHeader(Header, frozen=True, kw_only=True):
     max_num: I32 = 256
     after: str = ""
     """`next` of the answer before; empty: from the beginning."""
+    key: str = ""
+    """Only messages with this key or unique id, in one page: those of every topic that the account may see."""
     bname: str = ""
 
 

@@ -1,0 +1,83 @@
+"""A Celery worker in a process of its own, whose tasks append to a file."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from celery import Celery
+
+import trimq.celery  # noqa: F401
+
+ROOT = Path(__file__).resolve().parents[2]
+WITHIN_S = 60
+
+
+def until(holds: Callable[[], object], within_s: float = WITHIN_S) -> None:
+    deadline = time.monotonic() + within_s
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def make_app(url: str, **settings: object) -> Celery:
+    app = Celery("test", broker=url, set_as_current=False)
+    app.conf.update(settings)
+    return app
+
+
+class Worker:
+    def __init__(self, process: subprocess.Popen[bytes], log: Path) -> None:
+        self.process = process
+        self._log = log
+
+    @property
+    def log(self) -> str:
+        return self._log.read_text()
+
+    def is_ready(self) -> bool:
+        assert self.process.poll() is None, self.log
+        return " ready." in self.log
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+def notes(folder: Path) -> list[str]:
+    """What the tasks of `worker_app` have written."""
+    path = folder / "notes"
+    return path.read_text().split() if path.exists() else []
+
+
+@contextmanager
+def running_worker(url: str, folder: Path, *options: str, name: str = "w", **environment: str) -> Iterator[Worker]:
+    """A worker that is ready, and that shuts down warmly at the end unless it was killed."""
+    command = [sys.executable, "-m", "celery", "-A", "tests.celery_transport.worker_app", "worker", "-l", "INFO"]
+    environment = {**os.environ, "CELERY_BROKER_URL": url, "NOTES": str(folder / "notes"), **environment}
+    log = folder / f"{name}.log"
+    with (
+        log.open("w") as out,
+        subprocess.Popen(
+            [*command, "-n", name, *options], cwd=ROOT, env=environment, stdout=out, stderr=out
+        ) as process,
+    ):
+        worker = Worker(process, log)
+        try:
+            until(worker.is_ready)
+            yield worker
+            if process.returncode is None:
+                process.terminate()
+                assert process.wait(WITHIN_S) == 0
+        except BaseException:
+            print(worker.log)
+            process.terminate()
+            process.wait(WITHIN_S)
+            raise
+        finally:
+            process.kill()

@@ -1,0 +1,98 @@
+"""Real Celery workers."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from kombu.common import Broadcast
+
+from broker.config import BrokerConfig
+from tests.celery_transport.support import ROOT, WITHIN_S, make_app, notes, running_worker, until
+from trimq import blocking
+from trimq.errors import Denied
+from trimq.standalone import BrokerThread
+from trimq.wire.signature import Credentials
+
+pytestmark = [pytest.mark.slow, pytest.mark.computes]
+
+QUICK = ("--without-mingle", "-P", "solo")
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_tasks_results_control_and_events(
+    url: str, vhost: str, client: blocking.Client, tmp_path: Path, pool: str
+) -> None:
+    options = ("-P", pool, "-c", "2", "-E")
+    with (
+        running_worker(url, tmp_path, *options, BACKEND="rpc://", BROADCAST="1") as worker,
+        make_app(url, result_backend="rpc://") as app,
+        app.connection() as connection,
+    ):
+        assert "mingle: all alone" in worker.log
+        events: list[dict[str, str]] = []
+        receiver = app.events.Receiver(connection, handlers={"task-succeeded": events.append})
+        result = app.send_task("note", ["result"])
+        assert result.get(timeout=WITHIN_S) == "result"
+
+        app.send_task("wait", ["gate"])
+        until(lambda: "gate:first" in notes(tmp_path))
+        inspect = app.control.inspect(timeout=WITHIN_S, limit=1)
+        assert [each["name"] for each in inspect.active()["celery@w"]] == ["wait"]
+        (tmp_path / "gate").touch()
+
+        app.send_task("forward", ["forwarded"])
+        app.send_task("note", ["broadcast"], queue=Broadcast("all"))
+        for headers in ({"task": "note"}, {"task": ["note"], "id": "1"}, {"task": "note", "id": "2", "timelimit": 5}):
+            connection.Producer().publish([[], {}, {}], routing_key="celery", headers=headers)
+        until(lambda: {"forwarded", "broadcast", "gate:done"} <= set(notes(tmp_path)))
+
+        last = app.send_task("note", ["event"], countdown=1)
+        for _ in receiver.itercapture(timeout=WITHIN_S):
+            if any(each["uuid"] == last.id for each in events):
+                break
+    assert client.admin.lag(f"{vhost}|celery").messages == 0
+    with client.admin.dead_letters(f"{vhost}|celery") as letters:
+        assert len(list(letters.read())) == 3
+    topics = {
+        each.name.removeprefix(f"{vhost}|") for each in client.admin.topics() if each.name.startswith(f"{vhost}|")
+    }
+    assert topics == {"celery", "celery|replies", "fanout|all", "fanout|celery%2Epidbox", "topic|celeryev"}
+
+
+def test_a_killed_workers_task_runs_again_and_a_revoked_one_never(url: str, tmp_path: Path) -> None:
+    with make_app(url) as app:
+        with running_worker(url, tmp_path, *QUICK, VISIBILITY="2") as worker:
+            app.send_task("wait", ["gate"])
+            until(lambda: notes(tmp_path))
+            worker.kill()
+        app.send_task("note", ["never"], countdown=1, task_id="timed").revoke()
+        (tmp_path / "gate").touch()
+        with running_worker(url, tmp_path, *QUICK):
+            until(lambda: len(notes(tmp_path)) >= 4)
+    assert sorted(notes(tmp_path)) == ["gate:again", "gate:done", "gate:first", "revoked:timed"]
+
+
+def test_accounts_need_no_admin_and_a_worker_runs_with_the_rights_of_the_first_release(tmp_path: Path) -> None:
+    with BrokerThread(None, BrokerConfig(first_account=Credentials("root", "secret-of-root"))) as broker:
+        for name, pattern in (("old", "celery"), ("shop", "shop|*")):
+            rights = ["--send", pattern, "--read", pattern, "--use", pattern, "--secret", "a-secret"]
+            command = [sys.executable, "-m", "trimq.cli", "account", "add", name, *rights, "-n", broker.namesrv]
+            subprocess.run(command, env={"TRIMQ_USER": "root", "TRIMQ_SECRET": "secret-of-root"}, cwd=ROOT, check=True)
+        url = f"trimq://old:a-secret@{broker.namesrv}"
+        with running_worker(url, tmp_path, "-P", "solo") as worker, make_app(url) as app:
+            app.send_task("note", ["old"], countdown=0.1)
+            until(lambda: notes(tmp_path) == ["old"])
+            assert "runs without remote control" in worker.log
+            with pytest.raises(Denied):
+                app.control.revoke("anything")
+            with pytest.raises(Denied, match="PRIORITY"):
+                app.send_task("note", ["urgent"], priority=5)
+        url = f"trimq://shop:a-secret@{broker.namesrv}/shop"
+        with running_worker(url, tmp_path, *QUICK), make_app(url) as app:
+            assert app.control.ping(timeout=WITHIN_S, limit=1) == [{"celery@w": {"ok": "pong"}}]
+            app.control.revoke("timed")
+            app.send_task("note", ["never"], countdown=0.1, task_id="timed")
+            until(lambda: "revoked:timed" in notes(tmp_path))

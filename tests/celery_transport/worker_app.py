@@ -1,0 +1,47 @@
+"""The application of `support.running_worker`."""
+
+import asyncio
+import os
+import time
+from pathlib import Path
+
+from celery import Celery, signals
+from kombu import Queue
+from kombu.common import Broadcast
+
+import trimq.celery  # noqa: F401
+
+app = Celery("test", backend=os.environ.get("BACKEND"))
+app.conf.update(
+    task_acks_late=True,
+    task_queues=[Queue("celery"), *([Broadcast("all")] if os.environ.get("BROADCAST") else [])],
+    broker_transport_options={"visibility_timeout": float(os.environ.get("VISIBILITY", 60))},
+    broker_connection_retry_on_startup=True,
+)
+
+
+@app.task(name="note")
+def note(word):
+    with open(os.environ["NOTES"], "a") as file:
+        file.write(f"{word}\n")
+    return word
+
+
+@app.task(name="wait", bind=True)
+def wait(self, word):
+    """Runs until a file of this name exists."""
+    note(f"{word}:{'again' if self.request.delivery_info['redelivered'] else 'first'}")
+    while not Path(os.environ["NOTES"]).with_name(word).exists():
+        time.sleep(0.05)
+    note(f"{word}:done")
+
+
+@app.task(name="forward")
+def forward(word):
+    assert asyncio._get_running_loop() is None, "the transport's loop is hidden from tasks"
+    note.delay(word)
+
+
+@signals.task_revoked.connect
+def revoked(request, **_):
+    note(f"revoked:{request.id}")

@@ -1,0 +1,449 @@
+"""kombu's channel: declares, publishes, consumes and acknowledges, in the caller's thread."""
+
+from __future__ import annotations
+
+import itertools
+import re
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import Any
+
+import anyio
+from kombu import serialization
+from kombu.exceptions import ChannelError, OperationalError
+from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
+from kombu.utils.uuid import uuid
+
+from trimq.celery import worker
+from trimq.celery.envelope import Envelope, task_id
+from trimq.celery.feeds import Binding, Feed
+from trimq.celery.leases import Lease, Leases, Outcome
+from trimq.celery.names import is_reply_exchange, is_reply_queue
+from trimq.celery.revocations import revoked_by
+from trimq.celery.routing import Declaration, feed_binding, reply_binding, topic_pattern, topic_tag
+from trimq.celery.session import Session
+from trimq.celery.tasks import TaskQueue, Window
+from trimq.errors import BadRequest, Denied, Disconnected, SendUnknown, TrimqError
+from trimq.logs import library_log
+
+__all__ = ["Channel"]
+
+log = library_log(__name__)
+
+_UNDECLARED = Declaration()
+_MALFORMED = (AttributeError, LookupError, TypeError, ValueError)
+"""What Celery raises for a message that is valid for kombu, but is no task."""
+
+
+@dataclass(slots=True)
+class _Consumer:
+    source: TaskQueue | Feed
+    no_ack: bool
+    callback: Callable[[Any], object]
+
+
+class _DeclareOk:
+    """`(queue, message_count, consumer_count)`. Counts on demand, since every sender declares its queues."""
+
+    consumer_count = 0
+
+    def __init__(self, queue: str, count: Callable[[], int]) -> None:
+        self.queue = queue
+        self._count = count
+
+    @cached_property
+    def message_count(self) -> int:
+        return self._count()
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter((self.queue, self.message_count, self.consumer_count))
+
+    def __getitem__(self, index: int) -> Any:
+        return self.queue if index == 0 else tuple(self)[index]
+
+
+def _not_found(what: str, name: str) -> Exception:
+    error: Exception = ChannelError(f"NOT_FOUND - no {what} {name!r}", (50, 10), f"Channel.{what}_declare", "404")
+    return error
+
+
+class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
+    do_restore = False
+    supports_fanout = True
+
+    def __init__(self, connection: Any, **options: Any) -> None:
+        super().__init__(connection, **options)
+        self._transport = connection
+        self._by_tag: dict[str, _Consumer] = {}
+        self._unacked: dict[int, Lease | tuple[Feed, Envelope]] = {}
+        self._tags = itertools.count(1)
+        self._own_feeds: set[str] = set()
+        self._prefetch_count = 0
+        self._reading: tuple[Session, Leases, Window] | None = None
+
+    @property
+    def _session(self) -> Session:
+        session: Session = self._transport.session
+        return session
+
+    # --- declarations
+
+    def exchange_declare(self, exchange: str | None = None, type: str = "direct", *args: Any, **options: Any) -> None:
+        if (type or "direct") not in self.exchange_types:
+            raise BadRequest(f"trimq does not support {type} exchanges", advice="use direct, topic or fanout")
+        if options.get("arguments"):
+            raise BadRequest(f"exchange {exchange!r}: trimq does not support arguments", advice="remove them")
+        super().exchange_declare(exchange, type, *args, **options)
+
+    def prepare_queue_arguments(self, arguments: Mapping[str, Any], **options: Any) -> Any:
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(
+        self,
+        queue: str | None = None,
+        passive: bool = False,
+        *,
+        exclusive: bool = False,
+        auto_delete: bool = False,
+        arguments: Mapping[str, Any] | None = None,
+        **_: Any,
+    ) -> _DeclareOk:
+        name = queue or f"amq.gen-{uuid()}"
+        if not passive:
+            declaration = Declaration.of(name, exclusive or auto_delete, arguments or {})
+            self._transport.declared[name] = declaration
+            if declaration.temporary and is_reply_queue(name):
+                self._bind_feed(name, reply_binding(self._session.names, "", name))
+        elif not self._has_queue(name):
+            raise _not_found("queue", name)
+        declared = _DeclareOk(name, partial(self._size, name))
+        if passive:
+            declared.message_count = self._size(name)
+        return declared
+
+    def queue_bind(
+        self, queue: str, exchange: str | None = None, routing_key: str = "", arguments: Any = None, **options: Any
+    ) -> None:
+        if arguments:
+            raise BadRequest(f"queue {queue!r}: trimq does not support binding arguments", advice="remove them")
+        if (binding := self._feed_binding(queue, exchange or "", routing_key)) is None:
+            super().queue_bind(queue, exchange, routing_key, arguments, **options)
+            return
+        try:
+            self._bind_feed(queue, binding)
+        except Denied:
+            if not worker.is_running() or not _is_housekeeping(exchange or "", self._kind(exchange or "")):
+                raise
+            worker.warn_unavailable(binding.topic)
+
+    def _queue_bind(self, *_: Any) -> None:
+        """The bindings of task queues are local."""
+
+    def queue_unbind(
+        self, queue: str, exchange: str | None = None, routing_key: str = "", *args: Any, **kw: Any
+    ) -> None:
+        feed, binding = self._feed(queue), self._feed_binding(queue, exchange or "", routing_key)
+        if feed is not None and binding is not None:
+            self._session.runtime.call(feed.unbind, binding)
+        else:
+            super().queue_unbind(queue, exchange, routing_key, *args, **kw)
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
+        """A task queue is emptied. Its topic stays, since other applications may use it."""
+        if if_empty and self._size(queue):
+            return
+        if self._feed(queue) is not None:
+            self._drop_feed(queue)
+        elif not if_unused:
+            self._purge(queue)
+        self.state.queue_bindings_delete(queue)
+        self._transport.declared.pop(queue, None)
+
+    def _kind(self, exchange: str) -> str:
+        kind: str = self.state.exchanges.get(exchange, {}).get("type", "")
+        return kind
+
+    def _feed_binding(self, queue: str, exchange: str, key: str) -> Binding | None:
+        temporary = self._transport.declared.get(queue, _UNDECLARED).temporary
+        return feed_binding(self._session.names, self._kind(exchange), exchange, key or "", queue, temporary)
+
+    def _feed(self, queue: str) -> Feed | None:
+        feed: Feed | None = self._transport.feeds.get(queue)
+        return self._session.inboxes.get(queue) if feed is None else feed
+
+    def _bind_feed(self, queue: str, binding: Binding) -> None:
+        session, feed = self._session, self._feed(queue)
+        if feed is None:
+            declaration = self._transport.declared.get(queue, _UNDECLARED)
+            feed = session.new_feed(ttl_s=declaration.ttl_s, expires_s=declaration.expires_s)
+            if binding.topic == session.names.replies:
+                for name in [name for name, each in session.inboxes.copy().items() if each.expired]:
+                    self._drop_feed(name)
+                feed = session.inboxes.setdefault(queue, feed)
+            else:
+                self._transport.feeds[queue] = feed
+                self._own_feeds.add(queue)
+        if not feed.has(binding):
+            session.runtime.call(feed.bind, binding)
+
+    def _drop_feed(self, queue: str) -> None:
+        self._transport.declared.pop(queue, None)
+        for feeds in (self._transport.feeds, self._session.inboxes):
+            if (feed := feeds.pop(queue, None)) is not None:
+                feed.close()
+
+    def _has_queue(self, queue: str, **_: Any) -> bool:
+        session = self._session
+        if queue in self._transport.declared or self._feed(queue) is not None:
+            return True
+        return session.runtime.call(session.mq.instance.namesrv.route, session.names.queue(queue)) is not None
+
+    def _size(self, queue: str) -> int:
+        if (feed := self._feed(queue)) is not None:
+            return len(feed)
+        return self._session.runtime.call(self._session.size, self._session.names.queue(queue))
+
+    def _purge(self, queue: str) -> int:
+        if (feed := self._feed(queue)) is None:
+            return self._session.runtime.call(self._task_queue(queue).purge)
+        return sum(1 for _ in iter(partial(self._take, feed), None))
+
+    # --- publishing
+
+    def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **options: Any) -> None:
+        """Returns when the message is stored."""
+        if options.get("immediate"):
+            raise BadRequest("trimq does not support immediate=True")
+        command = _control_command(message) if exchange and self._is_control(exchange) else {}
+        self._inplace_augment_message(message, exchange, routing_key)
+        session, timeout = self._session, options.get("timeout") or options.get("confirm_timeout")
+        try:
+            for send in self._route(session, message, exchange or "", routing_key or ""):
+                session.runtime.call(_within, timeout, send)
+        except Denied:
+            is_event = self._kind(exchange) == "topic" and "hostname" in message["headers"]
+            if not worker.is_running() or not (is_event or command.get("method") == "hello"):
+                raise
+            worker.warn_unavailable(session.names.exchange(self._kind(exchange), exchange))
+        if command and any(revoked := revoked_by(command)):
+            try:
+                session.runtime.call(session.revocations.add, *revoked)
+            except TrimqError as error:  # kombu would retry a connection error without limit
+                raise OperationalError(f"the revocation reached running workers, but is not stored: {error}") from error
+
+    def _is_control(self, exchange: str) -> bool:
+        return exchange.endswith(".pidbox") and self._kind(exchange) == "fanout"
+
+    def _route(
+        self, session: Session, message: Envelope, exchange: str, key: str
+    ) -> list[Callable[[], Awaitable[None]]]:
+        """The sends that deliver a message. Raises if it would reach no queue."""
+        names, kind, is_task = session.names, self._kind(exchange), task_id(message) is not None
+        if is_reply_exchange(exchange) or (not exchange and not is_task and self._is_reply_queue(key)):
+            return [partial(session.broadcast, names.replies, message, reply_binding(names, exchange, key).tag)]
+        if exchange and not kind:  # Celery does not declare the exchange of a Broadcast queue when it sends
+            if session.runtime.call(session.topics.find, names.exchange("fanout", exchange)) is None:
+                raise _not_found("exchange", exchange)
+            kind = "fanout"
+        if kind == "fanout":
+            return [partial(session.broadcast, names.exchange(kind, exchange), message, None)]
+        sends: list[Callable[[], Awaitable[None]]] = []
+        for queue in self._bound_queues(exchange, kind, key) if exchange else [key]:
+            declaration = self._transport.declared.get(queue, _UNDECLARED)
+            # A worker discards an expired task itself, and records that in its result.
+            ttl = declaration.ttl(None if is_task else message["properties"].get("expiration"))
+            sends.append(partial(session.enqueue, names.queue(queue), message, levels=declaration.levels, ttl=ttl))
+        if kind == "topic" and not is_task:
+            sends.append(partial(session.broadcast, names.exchange(kind, exchange), message, topic_tag(key)))
+        if not sends:
+            raise BadRequest(
+                f"no queue is bound to the exchange {exchange!r} with the routing key {key!r}",
+                advice="name the queue in the task's route, or pass declare=[queue]: bindings are not stored",
+            )
+        return sends
+
+    def _is_reply_queue(self, name: str) -> bool:
+        declaration = self._transport.declared.get(name)
+        return is_reply_queue(name) and (declaration is None or declaration.temporary)
+
+    def _bound_queues(self, exchange: str, kind: str, key: str) -> list[str]:
+        return sorted({
+            bound.queue
+            for bound in self.state.bindings
+            if bound.exchange == exchange
+            and (re.match(topic_pattern(bound.routing_key), f".{key}") if kind == "topic" else bound.routing_key == key)
+        })  # fmt: skip
+
+    # --- consuming
+
+    def _reader(self) -> tuple[Session, Leases, Window]:
+        session = self._session
+        if self._reading is None or self._reading[0] is not session:
+
+            async def create() -> tuple[Session, Leases, Window]:
+                window = Window()
+                window.resize(self._prefetch_count)
+                return session, Leases(session, session.names.group, self._transport.visibility_timeout), window
+
+            self._reading = session.runtime.call(create)
+            self._transport.close_at_exit()
+        return self._reading
+
+    def _task_queue(self, name: str) -> TaskQueue:
+        session, leases, _ = self._reader()
+
+        async def create() -> TaskQueue:
+            return TaskQueue(session, leases, name)
+
+        return session.runtime.call(create)
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, apply_global: bool = False) -> None:
+        if prefetch_size:
+            raise BadRequest("trimq does not support prefetch_size", advice="use prefetch_count")
+        self._prefetch_count = self.qos.prefetch_count = prefetch_count
+        if self._reading is not None:
+            session, _, window = self._reading
+            session.runtime.soon(window.resize, prefetch_count)
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[Any], object], consumer_tag: str, **options: Any
+    ) -> str:
+        if options.get("arguments"):
+            raise BadRequest(f"queue {queue!r}: trimq does not support consumer arguments", advice="remove them")
+        ring = self._transport.doorbell.ring
+        source: TaskQueue | Feed | None = self._feed(queue)
+        if source is None:
+            session, _, window = self._reader()
+            source = self._task_queue(queue)
+            session.runtime.call(source.start, window, ring)
+        elif isinstance(source, Feed):
+            source.listen(ring)
+        self._by_tag[consumer_tag] = _Consumer(source, no_ack, callback)
+        ring()
+        return consumer_tag
+
+    def basic_cancel(self, consumer_tag: str) -> None:
+        if (consumer := self._by_tag.pop(consumer_tag, None)) is None:
+            return
+        if isinstance(consumer.source, Feed):
+            consumer.source.unlisten(self._transport.doorbell.ring)
+        elif self._reading is not None and self._reading[0].runtime.is_alive:
+            self._reading[0].runtime.call(consumer.source.stop)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Any:
+        if (feed := self._feed(queue)) is not None:
+            envelope = self._take(feed)
+            return None if envelope is None else self._message((feed, envelope), no_ack)
+        lease = self._session.runtime.call(self._task_queue(queue).get)
+        return None if lease is None else self._message(lease, no_ack)
+
+    def _take(self, feed: Feed) -> Envelope | None:
+        if (envelope := feed.take()) is None:
+            self._session.runtime.call(feed.fetch)
+            envelope = feed.take()
+        return envelope
+
+    def deliver_from_feed(self) -> bool:
+        """Pass one message of a feed to its consumer, if there is one."""
+        for consumer in tuple(self._by_tag.values()):
+            if isinstance(feed := consumer.source, Feed) and feed and (envelope := feed.take()) is not None:
+                self._deliver(consumer, (feed, envelope))
+                return True
+        return False
+
+    def deliver_task(self) -> bool:
+        """The same for task queues, which take turns."""
+        for tag, consumer in tuple(self._by_tag.items()):
+            if isinstance(queue := consumer.source, TaskQueue):
+                if queue.failure is not None:
+                    raise Disconnected(f"the consumer has failed: {queue.failure!r}") from queue.failure
+                if queue.ready:
+                    self._by_tag[tag] = self._by_tag.pop(tag)
+                    lease = queue.ready.popleft()
+                    if not self._prefetch_count:
+                        session, _, window = self._reader()
+                        session.runtime.soon(window.vacate, lease)
+                    self._deliver(consumer, lease)
+                    return True
+        return False
+
+    def _deliver(self, consumer: _Consumer, delivery: Lease | tuple[Feed, Envelope]) -> None:
+        message = self._message(delivery, consumer.no_ack)
+        try:
+            consumer.callback(message)
+        except _MALFORMED as error:
+            if not worker.is_running() or isinstance(error, TrimqError):
+                raise
+            log.exception("the worker cannot process a message, and rejects it")
+            self._settle(message.delivery_tag, Outcome.REJECT, f"not a valid task: {error!r}")
+
+    def _message(self, delivery: Lease | tuple[Feed, Envelope], no_ack: bool) -> Any:
+        envelope = delivery.envelope if isinstance(delivery, Lease) else delivery[1]
+        properties = envelope["properties"]
+        properties["delivery_tag"] = tag = next(self._tags)
+        properties["delivery_info"].setdefault("redelivered", False)
+        if isinstance(delivery, Lease):
+            if delivery.redelivered:
+                properties["delivery_info"]["redelivered"] = True
+            if delivery.revoked:
+                worker.mark_revoked(envelope["headers"]["id"])
+        self._unacked[tag] = delivery
+        if no_ack:
+            self._settle(tag, Outcome.ACK)
+        return self.Message(envelope, channel=self)
+
+    # --- outcomes
+
+    def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
+        for tag in [tag for tag in tuple(self._unacked) if tag <= delivery_tag] if multiple else [delivery_tag]:
+            self._settle(tag, Outcome.ACK)
+
+    def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
+        self._settle(delivery_tag, Outcome.RELEASE if requeue else Outcome.REJECT, "rejected by the consumer")
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        if not requeue:
+            raise BadRequest("trimq does not support recover(requeue=False)")
+        for tag in tuple(self._unacked):
+            self._settle(tag, Outcome.RELEASE)
+
+    def _settle(self, tag: int, outcome: Outcome, reason: str = "") -> None:
+        delivery = self._unacked.pop(tag, None)
+        if isinstance(delivery, Lease):
+            assert self._reading is not None
+            self._reading[1].settle(delivery, outcome, reason)
+        elif delivery is not None and outcome is Outcome.RELEASE:
+            delivery[0].put_back(delivery[1])
+
+    def close(self) -> None:
+        """Release what is not acknowledged, and wait until the broker has the acknowledgements."""
+        if not self.closed:
+            for tag in tuple(self._by_tag):
+                self.basic_cancel(tag)
+            self.basic_recover(requeue=True)
+            if self._reading is not None and self._reading[0].runtime.is_alive:
+                self._reading[0].runtime.call(self._reading[1].close)
+            for name in self._own_feeds:
+                if (feed := self._transport.feeds.get(name)) is not None and not feed.has_consumers:
+                    self._transport.declared.pop(name, None)
+                    self._transport.feeds.pop(name).close()
+        super().close()
+
+
+def _is_housekeeping(exchange: str, kind: str) -> bool:
+    """Whether a worker binds to this exchange for remote control or gossip, which it can do without."""
+    return exchange.endswith(".pidbox") or kind == "topic"
+
+
+def _control_command(message: Envelope) -> Mapping[str, Any]:
+    """Decode a command that this process has just serialized."""
+    command = serialization.loads(message["body"], message["content-type"], message["content-encoding"], force=True)
+    return command if isinstance(command, Mapping) else {}
+
+
+async def _within(timeout: float | None, send: Callable[[], Awaitable[None]]) -> None:
+    with anyio.move_on_after(timeout):
+        return await send()
+    raise SendUnknown(f"the send did not finish within {timeout} s", advice="it may have been stored")

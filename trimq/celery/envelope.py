@@ -1,0 +1,81 @@
+"""kombu's message as a JSON object: the body of every trimq message that the transport sends."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from datetime import UTC, datetime
+from numbers import Number
+from typing import Any, TypeAlias
+
+from kombu.utils.json import dumps, loads
+
+from trimq.celery.names import legacy_topic
+from trimq.client.model import Received
+from trimq.errors import BadInput
+
+__all__ = ["FLAG", "Envelope", "eta_of", "legacy_queue", "pack", "priority_of", "task_id", "unpack"]
+
+Envelope: TypeAlias = dict[str, Any]
+FLAG = 1
+"""The application flag of the transport's messages. Those of the first release have 0."""
+
+
+def pack(envelope: Envelope) -> bytes:
+    text: str = dumps(envelope)
+    return text.encode()
+
+
+def unpack(body: bytes) -> Envelope:
+    """Raises `BadInput` for anything of which kombu could not make a message."""
+    try:
+        envelope: Envelope = loads(body)
+        properties = envelope["properties"]
+        envelope["headers"] = envelope.get("headers") or {}
+        if not isinstance(envelope["headers"], dict) or not isinstance(properties["delivery_info"], dict):
+            raise TypeError("headers and delivery_info must be objects")
+        if "task" in envelope["headers"]:  # the one header that a worker reads only after it has accepted the task
+            limits = envelope["headers"].get("timelimit", (None, None))
+            if len(limits) != 2 or not all(isinstance(each, Number | None) for each in limits):
+                raise TypeError("timelimit must be two numbers")
+        encoding = properties.get("body_encoding")
+        if encoding == "base64":
+            b64decode(envelope["body"])
+        elif encoding and encoding.lower() != "utf-8":
+            raise ValueError(f"unknown body encoding {encoding!r}")
+    except Exception as error:  # kombu's decoder calls a function that the message chooses, such as Decimal
+        raise BadInput(f"not a Celery message: {type(error).__name__}: {str(error)[:200]}") from None
+    return envelope
+
+
+def task_id(envelope: Envelope) -> str | None:
+    """None unless it is a task of protocol 2."""
+    headers = envelope["headers"]
+    return headers["id"] if "task" in headers and isinstance(headers.get("id"), str) else None
+
+
+def eta_of(envelope: Envelope) -> datetime | None:
+    """A task's due time, read as a worker reads it. A worker rejects one that is invalid."""
+    text = envelope["headers"].get("eta")
+    if not isinstance(text, str) or task_id(envelope) is None:
+        return None
+    try:
+        eta = datetime.fromisoformat(text)
+    except ValueError:
+        return None
+    return eta if eta.tzinfo else eta.replace(tzinfo=UTC)
+
+
+def priority_of(envelope: Envelope) -> int:
+    try:
+        return max(0, int(envelope["properties"].get("priority") or 0))
+    except (TypeError, ValueError, OverflowError):
+        return 0
+
+
+def legacy_queue(message: Received, envelope: Envelope, topic: str) -> str | None:
+    """The queue to which the first release sent a message of this topic, if the message says so."""
+    info = envelope["properties"]["delivery_info"]
+    name = info.get("routing_key")
+    if message.flag == FLAG or info.get("exchange") or not isinstance(name, str):
+        return None
+    return name if legacy_topic(name) == topic else None

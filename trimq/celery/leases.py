@@ -1,0 +1,263 @@
+"""Popped messages of one channel: renews their leases, and acknowledges, releases or dead-letters them."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from enum import Enum, auto
+from functools import partial
+from typing import TypeVar
+
+import anyio
+import anyio.abc
+
+from trimq.celery.envelope import Envelope, priority_of
+from trimq.celery.session import Session
+from trimq.client.acks import AckBatcher, AckPipeline
+from trimq.client.encoding import decode_record
+from trimq.client.model import EVERYTHING, Queue, Start
+from trimq.client.options import PopOptions
+from trimq.client.pull_consumer import UNACKNOWLEDGED
+from trimq.client.requests import PopApi
+from trimq.client.retries import Retries
+from trimq.client.timing import side_by_side
+from trimq.errors import Disconnected, TrimqError
+from trimq.logs import library_log
+from trimq.message.pop import NORMAL
+from trimq.message.retry import Failure
+from trimq.wire.pop import Popped
+
+__all__ = ["Lease", "Leases", "Outcome"]
+
+log = library_log(__name__)
+
+T = TypeVar("T")
+
+CLOSE_S = 10.0
+"""How long closing waits for the broker. What is left then is redelivered when its lease ends."""
+
+
+class Outcome(Enum):
+    ACK = auto()
+    RELEASE = auto()
+    """Redeliver it, without counting an attempt."""
+    REJECT = auto()
+    """Make it a dead letter."""
+
+
+class Lease:
+    """One popped message."""
+
+    envelope: Envelope
+    """Set once it is known to be valid."""
+
+    def __init__(self, owner: Leases, replica_group: str, topic: str, popped: Popped, renew_at: float) -> None:
+        message = decode_record(
+            popped.record, Queue(topic, replica_group, popped.handle.queue), frozenset(), UNACKNOWLEDGED
+        )
+        assert message is not None, "there is no filter"
+        self.message = message
+        self.topic = topic
+        self.replica_group = replica_group
+        self.stored_in = popped.topic
+        self.handle = popped.handle
+        self.redelivered = popped.handle.retry != NORMAL
+        self.revoked = False
+        self.renew_at = renew_at
+        self.renewal: anyio.Event | None = None
+        """Set when the renewal in flight has ended. A renewal replaces the handle."""
+        self.on_settled: Callable[[], None] | None = None
+        self.settled = self.done = False
+        self._owner = owner
+
+    async def ack_alone(self, deadline: float) -> None:
+        request = partial(self._owner.api.ack, self.replica_group, self.stored_in, self.handle)
+        if not await self._owner.persist(request):
+            log.warning("acknowledgement not confirmed: the task may be delivered again", extra=self.described)
+
+    def dequeued(self) -> None:
+        self._owner.forget(self)
+
+    @property
+    def described(self) -> dict[str, str]:
+        return {"topic": self.topic, "id": " ".join(self.message.keys) or self.message.id}
+
+
+class Leases:
+    """`settle` may be called from any thread; the rest runs in the runtime's."""
+
+    def __init__(self, session: Session, group: str, invisible_s: float) -> None:
+        self._session = session
+        self._instance = session.mq.instance
+        self._group = group
+        self._invisible_s = invisible_s
+        self.api = PopApi(self._instance, group)
+        self._held: set[Lease] = set()
+        self._outcomes: deque[tuple[Lease, Outcome, str]] = deque()
+        self._signalled = False
+        self._news = anyio.Event()
+        self._progress = anyio.Event()
+        self._scope = anyio.CancelScope()
+        self._pipelines: dict[str, AckPipeline] = {}
+        session.runtime.spawn(self._run)
+
+    async def pop(self, topic: str, replica_group: str, count: int) -> list[Lease]:
+        """Take up to `count` messages that are there now.
+
+        The broker never holds this request, so it cannot hand a task to a consumer that has since become busy or left.
+        """
+        failure = Disconnected(f"no address of {replica_group} is known")
+        for address in self._instance.targets(replica_group):
+            renew_at = anyio.current_time() + self._invisible_s / 3
+            try:
+                found, _ = await self.api.pop(
+                    address,
+                    replica_group,
+                    topic,
+                    EVERYTHING,
+                    count=count,
+                    invisible_ms=round(self._invisible_s * 1000),
+                    hold_s=0,
+                    start=Start.FIRST,
+                    ordered=False,
+                    attempt="",
+                )
+            except Disconnected as error:
+                failure = error
+                continue
+            leases = [Lease(self, replica_group, topic, each, renew_at) for each in found]
+            self._held.update(leases)
+            return leases
+        raise failure
+
+    def settle(self, lease: Lease, outcome: Outcome, reason: str = "") -> None:
+        """Queue the outcome of a message, without waiting for the broker. Only the first one counts."""
+        self._outcomes.append((lease, outcome, reason))
+        if not self._signalled:
+            self._signalled = True
+            self._session.runtime.soon(lambda: self._news.set())
+
+    async def flush(self) -> None:
+        """Wait until the broker has the outcomes that are queued."""
+        pending = {lease for lease, _, _ in tuple(self._outcomes)} | {each for each in self._held if each.settled}
+        with anyio.move_on_after(CLOSE_S):
+            while not pending.isdisjoint(self._held):
+                await self._progress.wait()
+
+    async def close(self) -> None:
+        """Release what has no outcome yet."""
+        for lease in sorted(self._held, key=lambda each: each.message.position):
+            self.settle(lease, Outcome.RELEASE)
+        await self.flush()
+        self._scope.cancel()
+
+    def forget(self, lease: Lease) -> None:
+        self._held.discard(lease)
+        if self._progress.statistics().tasks_waiting:
+            self._progress.set()
+            self._progress = anyio.Event()
+
+    async def persist(self, request: Callable[[], Awaitable[T]]) -> T | None:
+        """Retry a request for the length of a lease. None if it has failed."""
+        with anyio.move_on_after(max(self._invisible_s, CLOSE_S)):
+            while True:
+                try:
+                    return await request()
+                except TrimqError as error:
+                    if not error.retriable:
+                        log.warning("the broker refuses a task's outcome", extra={"error": error})
+                        break
+                await anyio.sleep(0.2)
+        return None
+
+    async def _run(self) -> None:
+        with self._scope:
+            async with anyio.create_task_group() as self._tasks:
+                self._tasks.start_soon(self._keep_renewing)
+                while True:
+                    self._news, self._signalled = anyio.Event(), False
+                    while self._outcomes:
+                        await self._begin(*self._outcomes.popleft())
+                    await self._news.wait()
+
+    async def _begin(self, lease: Lease, outcome: Outcome, reason: str) -> None:
+        if lease.settled:
+            return
+        lease.settled = True
+        if lease.on_settled is not None:
+            lease.on_settled()
+        if outcome is Outcome.ACK and lease.renewal is None:
+            await self._ack(lease)
+        else:
+            self._tasks.start_soon(self._finish, lease, outcome, reason)
+
+    async def _ack(self, lease: Lease) -> None:
+        group = lease.replica_group
+        if group not in self._pipelines:
+            batcher = AckBatcher(self._instance, group, self._group)
+            self._pipelines[group] = AckPipeline(batcher, self._tasks, self._instance.default_timeout)
+        await self._pipelines[group].add(lease)
+
+    async def _finish(self, lease: Lease, outcome: Outcome, reason: str) -> None:
+        if lease.renewal is not None:
+            await lease.renewal.wait()
+        if outcome is Outcome.REJECT:
+            done = await self.persist(partial(self._dead_letter, lease, reason))
+        else:
+            done = outcome is Outcome.ACK or await self._requeue_by_priority(lease)
+        if done:
+            await self._ack(lease)
+            return
+        if outcome is Outcome.RELEASE:
+            await self.persist(partial(self._hide, lease, 0, release=True))
+        self.forget(lease)
+
+    async def _dead_letter(self, lease: Lease, reason: str) -> bool:
+        retries = Retries(self._instance, PopOptions(lease.topic, group=self._group))
+        await retries.dead_letter(lease.message, Failure(reason))
+        return True
+
+    async def _requeue_by_priority(self, lease: Lease) -> bool:
+        """Send a copy of a message that has a priority, since the broker delivers released ones after all others."""
+        envelope = getattr(lease, "envelope", None)
+        if envelope is not None and lease.message.priority and priority_of(envelope):
+            envelope["properties"]["delivery_info"]["redelivered"] = True
+            with suppress(TrimqError, TypeError, ValueError):  # the consumer may have put anything into its headers
+                await self._session.enqueue(lease.topic, envelope, first_sent_ms=lease.message.born_ms)
+                return True
+        return False
+
+    async def _hide(self, lease: Lease, seconds: float, *, release: bool = False) -> bool:
+        handle = await self.api.hide(
+            lease.replica_group, lease.stored_in, lease.handle, round(seconds * 1000), release=release
+        )
+        lease.handle = handle or lease.handle
+        return handle is not None
+
+    async def _keep_renewing(self) -> None:
+        while True:
+            await anyio.sleep(self._invisible_s / 6)
+            now, due = anyio.current_time(), dict[str, list[Lease]]()
+            for lease in self._held:
+                if lease.renew_at <= now and not lease.settled:
+                    lease.renew_at = float("inf")
+                    due.setdefault(lease.replica_group, []).append(lease)
+            for leases in due.values():  # a replica group that is down must not delay the others
+                self._tasks.start_soon(partial(side_by_side, self._renew, leases, most=256))
+
+    async def _renew(self, lease: Lease) -> None:
+        if lease.settled:
+            return
+        lease.renewal, now = anyio.Event(), anyio.current_time()
+        try:
+            if await self._hide(lease, self._invisible_s):
+                lease.renew_at = now + self._invisible_s / 3
+            else:
+                log.warning("a task's lease has expired: it is delivered again", extra=lease.described)
+        except TrimqError as error:
+            lease.renew_at = now
+            log.info("lease not renewed", extra={**lease.described, "error": error})
+        finally:
+            lease.renewal.set()
+            lease.renewal = None

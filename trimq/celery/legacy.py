@@ -1,0 +1,103 @@
+"""Moves tasks that the first release stored to the topics that their queues have now.
+
+That release ignored virtual hosts and wrote `-` for every special character, so `mail.high` was kept in the topic that
+now belongs to `mail-high`. Its messages lack the transport's flag. The old topic is only read until one of them turns
+up; the other queue's messages that are popped along with it are released.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+import anyio
+
+from trimq.celery.envelope import FLAG, Envelope, legacy_queue, unpack
+from trimq.celery.leases import Lease, Leases, Outcome
+from trimq.celery.names import GROUP, legacy_topic
+from trimq.celery.session import Session
+from trimq.client.model import Queue, Received
+from trimq.client.timing import side_by_side
+from trimq.errors import BadInput, Denied, TrimqError
+from trimq.logs import library_log
+from trimq.message.names import MAX_TOPIC_BYTES
+
+__all__ = ["adopt_legacy_tasks", "keep_adopting"]
+
+log = library_log(__name__)
+
+INTERVAL_S = 30.0
+"""Producers and workers of the first release may still be running."""
+LEASE_S = 60.0
+BATCH = 256
+
+
+async def keep_adopting(session: Session, name: str) -> None:
+    if legacy_topic(name) == session.names.queue(name):
+        return
+    scanned: dict[Queue, int] = {}
+    while True:
+        try:
+            while await adopt_legacy_tasks(session, name, scanned):
+                pass
+        except TrimqError as error:
+            log.info("tasks of the first release not moved", extra={"topic": legacy_topic(name), "error": error})
+        await anyio.sleep(INTERVAL_S)
+
+
+async def adopt_legacy_tasks(session: Session, name: str, scanned: dict[Queue, int]) -> int:
+    """Move a queue's old tasks, and return how many. `scanned` keeps the offsets below which there are none."""
+    old = legacy_topic(name)
+    if old == session.names.queue(name) or len(old) > MAX_TOPIC_BYTES:
+        return 0
+    expected: dict[str, int] = {}
+    with suppress(Denied):  # this account cannot have used that topic
+        for queue, (offset, lag) in (await session.positions(old, GROUP)).items():
+            if lag and (count := await _count(session, name, queue, offset, scanned)):
+                group = await session.mq.instance.routes.find_owner(queue)
+                expected[group] = expected.get(group, 0) + count
+    if not expected:
+        return 0
+    leases, moved = Leases(session, GROUP, LEASE_S), 0
+    try:
+        for group, count in expected.items():
+            while count > 0 and not anyio.current_effective_deadline() < 0:
+                with anyio.CancelScope(shield=True):
+                    if not (found := await leases.pop(old, group, BATCH)):
+                        break
+                    done = sum(await side_by_side(partial(_move, session, leases, name), found, most=64))
+                count, moved = count - done, moved + done
+    finally:
+        with anyio.CancelScope(shield=True):
+            await leases.close()
+    return moved
+
+
+def _legacy_task(message: Received, name: str) -> Envelope | None:
+    with suppress(BadInput):
+        if message.flag != FLAG:
+            envelope = unpack(message.body)
+            if legacy_queue(message, envelope, legacy_topic(name)) in (None, name):
+                return envelope
+    return None
+
+
+async def _count(session: Session, name: str, queue: Queue, offset: int, scanned: dict[Queue, int]) -> int:
+    """An upper bound of the old tasks in one queue, from `offset` on."""
+    offset, count = max(offset, scanned.get(queue, 0)), 0
+    while True:
+        batch = await session.reader.read(queue, offset, max=BATCH, wait=0)
+        count += sum(_legacy_task(message, name) is not None for message in batch.messages)
+        foreign = len(batch.messages) == BATCH and not any(b'"delivery_info"' in each.body for each in batch.messages)
+        if not count:
+            scanned[queue] = batch.end_offset if foreign else batch.next_offset
+        if foreign or not offset < batch.next_offset < batch.end_offset:
+            return count
+        offset = batch.next_offset
+
+
+async def _move(session: Session, leases: Leases, name: str, lease: Lease) -> bool:
+    if (envelope := _legacy_task(lease.message, name)) is not None:
+        await session.enqueue(session.names.queue(name), envelope, first_sent_ms=lease.message.born_ms)
+        leases.settle(lease, Outcome.ACK)
+    return envelope is not None

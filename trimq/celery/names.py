@@ -1,0 +1,121 @@
+"""Maps virtual hosts, queues and exchanges to topics and consumer groups, one to one.
+
+    celery              the queue `celery` of the default virtual host
+    shop|mail%2Ehigh    the queue `mail.high` of the virtual host `shop`
+    shop|fanout|news    a fanout exchange; the transport's own topics have two bars
+
+An encoded name contains no bar, so no two of these forms can be equal.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from dataclasses import dataclass
+from urllib.parse import unquote
+
+from trimq.errors import BadName
+from trimq.message.names import MAX_TOPIC_BYTES, is_system_topic
+
+__all__ = [
+    "GROUP",
+    "Names",
+    "decode",
+    "digest",
+    "encode",
+    "is_reply_exchange",
+    "is_reply_queue",
+    "legacy_topic",
+    "task_key",
+]
+
+GROUP = "celery"
+_VHOST_MAX = 60
+_COMPACT = "%%"
+_UNSAFE = re.compile(r"[^A-Za-z0-9_-]")
+_OBJECT_ID = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
+
+
+def _escape(text: str) -> str:
+    return "".join(f"%{byte:02X}" for byte in text.encode())
+
+
+def encode(name: str, limit: int = MAX_TOPIC_BYTES) -> str:
+    """Percent-encode a name, or use Base64 if that would exceed `limit`. Raises `BadName` if both do."""
+    if not name:
+        raise BadName("the name is empty", advice="name the queue")
+    text = _UNSAFE.sub(lambda found: _escape(found[0]), name)
+    if is_system_topic(text):
+        text = _escape(text[0]) + text[1:]
+    if len(text) > limit:
+        text = _COMPACT + urlsafe_b64encode(name.encode()).decode().rstrip("=")
+    if len(text) > limit:
+        raise BadName(f"the name {name[:40]!r}... exceeds {limit} characters when encoded", advice="shorten it")
+    return text
+
+
+def decode(text: str) -> str:
+    """The inverse of `encode`."""
+    if text.startswith(_COMPACT):
+        return urlsafe_b64decode(text.removeprefix(_COMPACT) + "==").decode()
+    return unquote(text)
+
+
+@dataclass(frozen=True, slots=True)
+class Names:
+    """The names of one virtual host."""
+
+    vhost: str = ""
+    """Encoded; empty for the default one."""
+
+    @classmethod
+    def of(cls, virtual_host: str | None) -> Names:
+        return cls(encode(virtual_host, _VHOST_MAX) if virtual_host and virtual_host != "/" else "")
+
+    @property
+    def group(self) -> str:
+        return self.queue(GROUP)
+
+    def queue(self, name: str) -> str:
+        return _join(f"{self.vhost}|" if self.vhost else "", name)
+
+    def exchange(self, kind: str, name: str) -> str:
+        return _join(f"{self.vhost}|{kind}|", name)
+
+    @property
+    def replies(self) -> str:
+        return self.exchange("celery", "replies")
+
+    @property
+    def revocations(self) -> str:
+        return self.exchange("celery", "revoked")
+
+
+def _join(prefix: str, name: str) -> str:
+    return prefix + encode(name, MAX_TOPIC_BYTES - len(prefix))
+
+
+def legacy_topic(queue: str) -> str:
+    """The topic that the first release used for a queue, in every virtual host. Different queues could share one."""
+    return re.sub(r"[^\w%|-]", "-", queue, flags=re.ASCII)
+
+
+def is_reply_queue(name: str) -> bool:
+    """Whether the name has the form of an `rpc://` client's queue: a name-based UUID."""
+    return _OBJECT_ID.fullmatch(name) is not None
+
+
+def is_reply_exchange(name: str) -> bool:
+    """Whether replies to remote control commands are sent to this exchange."""
+    return name.startswith("reply.") and name.endswith(".pidbox")
+
+
+def task_key(task_id: str) -> str:
+    """The key by which a task's message is found: its id, if that can be a key."""
+    return task_id if re.fullmatch(r"[!-~]{1,128}", task_id) else digest(task_id)
+
+
+def digest(*parts: str) -> str:
+    """A tag or key that stands for arbitrary text."""
+    return hashlib.blake2b("\0".join(parts).encode(errors="backslashreplace"), digest_size=16).hexdigest().upper()

@@ -1,0 +1,207 @@
+"""One client of one virtual host, shared by a process's kombu connections. It sends; other modules read through it."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
+from datetime import datetime, timedelta
+from functools import cache
+from math import inf
+
+import anyio
+import anyio.abc
+
+from trimq.celery.envelope import FLAG, Envelope, eta_of, pack, priority_of, task_id
+from trimq.celery.feeds import Feed
+from trimq.celery.names import task_key
+from trimq.celery.revocations import Revocations
+from trimq.celery.runtime import Runtime
+from trimq.celery.settings import Settings
+from trimq.celery.topics import Topics
+from trimq.client.client import Client, connect
+from trimq.client.model import EVERYTHING, Message, Queue, Receipt, Start, from_ms
+from trimq.client.options import PopOptions
+from trimq.client.producer import Producer
+from trimq.client.pull_consumer import PullConsumer
+from trimq.client.push_consumer import describe
+from trimq.client.requests import BrokerApi
+from trimq.client.routes import DEFAULT_TOPIC
+from trimq.errors import Denied, TrimqError
+from trimq.wire.body.heartbeat import ConsumerData
+
+__all__ = ["PRIORITY_LEVELS", "Session", "session_for"]
+
+PRIORITY_LEVELS = 10
+"""Of a queue without `x-max-priority`."""
+NEAR = timedelta(hours=1)
+"""A revocation outlasts a timer this short without help."""
+_TIMER_LIMIT = re.compile(r"timerMaxDelaySec of (\d+) s")
+
+
+class _Membership:
+    """Lists the process among the consumer group's members while it consumes, for operators to see."""
+
+    def __init__(self, mq: Client, group: str) -> None:
+        self.group = group
+        self._instance = mq.instance
+        self._topics: Counter[str] = Counter()
+
+    def add(self, topic: str) -> None:
+        if not self._topics:
+            self._instance.add_consumer(self)
+        self._topics[topic] += 1
+        self._instance.heartbeat_soon()
+
+    def remove(self, topic: str) -> None:
+        self._topics -= Counter([topic])
+        if self._topics:
+            self._instance.heartbeat_soon()
+        else:
+            self._instance.remove_consumer(self)
+
+    def _heartbeat_data(self) -> ConsumerData:
+        options = PopOptions(list(self._topics), group=self.group, start=Start.FIRST)
+        return describe(options, dict.fromkeys(self._topics, EVERYTHING), self._instance.clock.wall_ms())
+
+    def _ids_changed(self) -> None:
+        """Members share messages, not queues."""
+
+
+class Session:
+    """Its methods run in the runtime's thread."""
+
+    def __init__(
+        self, runtime: Runtime, settings: Settings, mq: Client, producer: Producer, reader: PullConsumer
+    ) -> None:
+        self.runtime = runtime
+        self.names = settings.names
+        self.mq = mq
+        self.reader = reader
+        self.topics = Topics(mq)
+        self.revocations = Revocations(mq, producer, reader, self.topics, self.names)
+        self.membership = _Membership(mq, self.names.group)
+        self.inboxes: dict[str, Feed] = {}
+        """Reply queues. They belong to the process: `rpc://` declares one on a connection, and reads it on others."""
+        self._producer = producer
+        self._longest_timer = timedelta.max
+
+    def now(self) -> datetime:
+        return from_ms(self.mq.instance.clock.wall_ms())
+
+    def new_feed(self, *, ttl_s: float = inf, expires_s: float = inf) -> Feed:
+        return Feed(self.runtime, self.mq, self.reader, self.topics, ttl_s=ttl_s, expires_s=expires_s)
+
+    async def check(self) -> None:
+        """Raise unless a name server responds."""
+        await self.mq.instance.namesrv.route(DEFAULT_TOPIC)
+
+    async def enqueue(
+        self,
+        topic: str,
+        envelope: Envelope,
+        *,
+        levels: int = PRIORITY_LEVELS,
+        ttl: timedelta | None = None,
+        first_sent_ms: int | None = None,
+    ) -> None:
+        """Store a message of a task queue; in a timer if it has an eta. `first_sent_ms`: if it is stored again."""
+        if priority := priority_of(envelope):
+            await self.topics.prioritise(topic, levels)
+        else:
+            await self.topics.ensure(topic)
+        id, eta, now = task_id(envelope), eta_of(envelope), self.now()
+        wait = timedelta(0) if eta is None else max(eta - now, timedelta(0))
+        message = Message(
+            topic=topic,
+            body=pack(envelope),
+            keys=() if id is None else [task_key(id)],
+            priority=min(priority, 255),
+            ttl=None if ttl is None else ttl + wait,
+            flag=FLAG,
+        )
+        if id is None or not wait:
+            await self._producer.send(message)
+            return
+        receipt, wait = await self._set_timer(message, wait)
+        headers = envelope["headers"]
+        if first_sent_ms is not None or (wait > NEAR and (headers.get("parent_id") or headers.get("retries"))):
+            # Its id was known before this timer existed, so it may be revoked already.
+            sent_ms = first_sent_ms or self.mq.instance.clock.wall_ms()
+            with suppress(Denied):
+                await self.revocations.carry_over(envelope, sent_ms, receipt.queue.group, now + wait)
+
+    async def _set_timer(self, message: Message, wait: timedelta) -> tuple[Receipt, timedelta]:
+        """Wait as long as the broker allows. The worker that gets a task too early sets the next timer."""
+        while True:
+            wait = min(wait, self._longest_timer)
+            try:
+                return await self._producer.send(replace(message, delay=wait + timedelta(milliseconds=1))), wait
+            except TrimqError as error:
+                limit = _TIMER_LIMIT.search(str(error))
+                if limit is None or (longest := timedelta(seconds=int(limit[1]), milliseconds=-1)) >= wait:
+                    raise
+                self._longest_timer = longest
+
+    async def broadcast(self, topic: str, envelope: Envelope, tag: str | None) -> None:
+        """Store a message for feeds. Those with the same tag stay in order."""
+        await self.topics.ensure(topic)
+        await self.mq.send(topic, pack(envelope), tag=tag, order_key=tag or topic, flag=FLAG)
+
+    async def positions(self, topic: str, group: str) -> dict[Queue, tuple[int, int]]:
+        """For each queue of a topic and its retries: the consumer group's oldest unfinished offset, and its lag."""
+        route = await self.mq.instance.routes.refresh(topic)
+        if route is None:
+            return {}
+        found = {
+            each.queue: (each.consumer_offset, each.messages)
+            for each in (await self.mq.admin.lag(group)).queues
+            if topic in (each.queue.topic, each.origin)
+        }
+        api = BrokerApi(self.mq.instance)
+        for queue in route.read_queues:
+            if queue not in found:  # no worker has read it yet
+                first = await api.first_offset(queue)
+                found[queue] = first, await api.end_offset(queue) - first
+        return found
+
+    async def size(self, topic: str) -> int:
+        return sum(lag for _, lag in (await self.positions(topic, self.names.group)).values())
+
+
+@cache
+def _sessions(runtime: Runtime) -> tuple[dict[Settings, Session], anyio.Lock]:
+    return {}, anyio.Lock()
+
+
+async def session_for(runtime: Runtime, settings: Settings) -> Session:
+    """The process's session with these settings. It stays open until the process ends."""
+    sessions, lock = _sessions(runtime)
+    failures: list[Exception] = []
+    opened = anyio.Event()
+
+    async def host() -> None:
+        async with AsyncExitStack() as stack:
+            try:
+                tls = settings.tls_context() or False
+                mq = await stack.enter_async_context(
+                    connect(settings.namesrv, user=settings.user, secret=settings.secret, tls=tls)
+                )
+                producer = await stack.enter_async_context(mq.producer())
+                reader = await stack.enter_async_context(mq.pull())
+                sessions[settings] = Session(runtime, settings, mq, producer, reader)
+            except Exception as error:
+                failures.append(error)
+                return
+            finally:
+                opened.set()
+            await anyio.sleep_forever()
+
+    async with lock:
+        if settings not in sessions:
+            runtime.spawn(host)
+            await opened.wait()
+    if failures:
+        raise failures[0]
+    return sessions[settings]

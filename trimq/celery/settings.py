@@ -1,0 +1,99 @@
+"""Validates a kombu connection's URL and options."""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from trimq.celery.names import Names
+from trimq.client.options import INVISIBLE_MAX_S
+from trimq.errors import BadRequest
+from trimq.remoting.tls import tls_of
+
+__all__ = ["DEFAULT_PORT", "Settings", "visibility_timeout"]
+
+DEFAULT_PORT = 9876
+_OPTIONS = frozenset({"namesrv", "tls", "visibility_timeout"})
+_OPTIONS_OF_KOMBU = frozenset({
+    "body_encoding", "callback", "connect_retries_timeout", "errback", "interval_max", "interval_start",
+    "interval_step", "max_retries",
+})  # fmt: skip
+_OPTIONS_ALWAYS_MET = frozenset({"confirm_publish", "polling_interval"})
+"""Every send is confirmed, and consumers are notified without polling."""
+_SSL_KEYS = frozenset({"ca_certs", "ca_data", "cert_reqs", "certfile", "check_hostname", "keyfile", "password"})
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """Connections with equal settings share a client."""
+
+    namesrv: str
+    names: Names
+    user: str | None
+    secret: str | None = field(repr=False)
+    tls: bool | str | ssl.SSLContext | None
+    use_ssl: bool | tuple[tuple[str, Any], ...] = field(repr=False)
+
+    @classmethod
+    def of(cls, connection: Any) -> Settings:
+        """Raises `BadRequest`."""
+        options = connection.transport_options
+        if unknown := sorted(options.keys() - _OPTIONS - _OPTIONS_OF_KOMBU - _OPTIONS_ALWAYS_MET):
+            raise BadRequest(
+                f"trimq does not support the transport options {', '.join(unknown)}",
+                advice=f"remove them; its options are {', '.join(sorted(_OPTIONS))}",
+            )
+        host = connection.hostname or "127.0.0.1"
+        namesrv = options.get("namesrv") or f"{f'[{host}]' if ':' in host else host}:{connection.port or DEFAULT_PORT}"
+        tls, use_ssl = options.get("tls"), connection.ssl
+        if isinstance(use_ssl, str):  # from the URL's query
+            use_ssl = use_ssl.lower() not in ("0", "false", "no", "off")
+        if isinstance(use_ssl, ssl.SSLContext):
+            tls, use_ssl = use_ssl, True
+        if use_ssl and (tls is False or (tls and use_ssl is not True)):
+            raise BadRequest("both broker_use_ssl and the transport option tls are set", advice="set only one")
+        return cls(
+            namesrv if isinstance(namesrv, str) else ";".join(namesrv),
+            Names.of(connection.virtual_host),
+            connection.userid,
+            connection.password,
+            tls,
+            tuple(sorted(use_ssl.items())) if use_ssl and isinstance(use_ssl, Mapping) else bool(use_ssl),
+        )
+
+    def tls_context(self) -> ssl.SSLContext | None:
+        """Raises `BadRequest`."""
+        if isinstance(self.use_ssl, tuple):
+            return _ssl_context({key.removeprefix("ssl_"): value for key, value in self.use_ssl})
+        return tls_of(self.tls, os.environ) or tls_of(self.use_ssl, {})
+
+
+def _ssl_context(given: Mapping[str, Any]) -> ssl.SSLContext:
+    """From `broker_use_ssl`, with the keys of the AMQP or the Redis transport. Verifies unless told not to."""
+    if unknown := sorted(given.keys() - _SSL_KEYS):
+        raise BadRequest(
+            f"trimq does not support {', '.join(unknown)} in broker_use_ssl",
+            advice=f"it supports {', '.join(sorted(_SSL_KEYS))}, or an ssl.SSLContext",
+        )
+    try:
+        context = ssl.create_default_context(cafile=given.get("ca_certs"), cadata=given.get("ca_data"))
+        if given.get("certfile"):
+            context.load_cert_chain(given["certfile"], given.get("keyfile"), given.get("password"))
+    except OSError as error:
+        raise BadRequest(f"a file of broker_use_ssl cannot be used: {error}") from None
+    verify = given.get("cert_reqs") not in (ssl.CERT_NONE, "none", "CERT_NONE")
+    context.check_hostname = verify and bool(given.get("check_hostname", True))
+    if not verify:
+        context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def visibility_timeout(options: Mapping[str, Any]) -> float:
+    """The length of a lease. A live worker renews it, so one that is shorter than requested has the same effect."""
+    seconds = options.get("visibility_timeout", 60)
+    if not isinstance(seconds, int | float) or not seconds >= 1:
+        raise BadRequest(f"visibility_timeout is {seconds!r}", advice="give a number of seconds, at least 1")
+    return min(seconds, INVISIBLE_MAX_S)

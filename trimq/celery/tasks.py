@@ -1,0 +1,269 @@
+"""Consumes task queues within a channel's prefetch limit.
+
+For each replica group of a queue, a task waits for the broker's notification and then pops as many messages as the
+limit allows. Only messages that are valid, due and meant for this queue reach the application.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from functools import partial
+from math import ceil
+
+import anyio
+
+from trimq.celery.envelope import eta_of, legacy_queue, task_id, unpack
+from trimq.celery.leases import Lease, Leases, Outcome
+from trimq.celery.legacy import adopt_legacy_tasks, keep_adopting
+from trimq.celery.session import Session
+from trimq.client.refusals import Refusals
+from trimq.client.routes import PERM_READ, Route
+from trimq.client.timing import Backoff, side_by_side
+from trimq.errors import BadInput, Denied, TrimqError
+from trimq.logs import library_log
+
+__all__ = ["TaskQueue", "Window"]
+
+log = library_log(__name__)
+
+HOLD_S = 15.0
+READ_AHEAD = 32
+"""Undelivered messages of a channel without a prefetch limit."""
+POP_MAX = 1_000
+EARLY = timedelta(seconds=1)
+"""A task that arrives up to this early, since clocks differ, waits in the worker."""
+REVOCATIONS_S = 1.0
+"""How old the known revocations may be for a task without an eta, which a running worker's own list covers."""
+CHECK_S = 0.25
+"""How often a consumer looks for new replica groups in the route that it has."""
+
+
+class Window:
+    """A channel's prefetch limit, shared fairly among the queues that have messages."""
+
+    def __init__(self) -> None:
+        self._limit = READ_AHEAD
+        self._used = 0
+        self._contenders = 0
+        self._turn = anyio.Lock(fast_acquire=True)
+        self._freed: anyio.Event | None = None
+
+    def resize(self, prefetch_count: int) -> None:
+        self._limit = prefetch_count or READ_AHEAD
+        self.free(0)
+
+    def free(self, count: int = 1) -> None:
+        self._used -= count
+        if self._freed is not None:
+            self._freed.set()
+
+    def occupy(self, lease: Lease) -> None:
+        self._used += 1
+        lease.on_settled = self.free
+
+    def vacate(self, lease: Lease) -> None:
+        """Stop counting a message before it is settled."""
+        if lease.on_settled is not None and not lease.settled:
+            lease.on_settled = None
+            self.free()
+
+    @asynccontextmanager
+    async def reserve(self) -> AsyncIterator[int]:
+        """Wait for free places, and hold a share of them for the length of the block."""
+        self._contenders += 1
+        count = 0
+        try:
+            async with self._turn:
+                while self._used >= self._limit:
+                    self._freed = anyio.Event()
+                    await self._freed.wait()
+                count = min(ceil((self._limit - self._used) / self._contenders), POP_MAX)
+                self._used += count
+            yield count
+        finally:
+            self._contenders -= 1
+            self.free(count)
+
+
+class TaskQueue:
+    """One queue, as one channel reads it. Runs in the runtime's thread; another one takes from `ready`."""
+
+    def __init__(self, session: Session, leases: Leases, name: str) -> None:
+        self.ready: deque[Lease] = deque()
+        self.failure: Exception | None = None
+        self._session = session
+        self._instance = session.mq.instance
+        self._leases = leases
+        self._name = name
+        self._topic = session.names.queue(name)
+        self._scope = anyio.CancelScope()
+        self._stopped = anyio.Event()
+
+    async def start(self, window: Window, on_message: Callable[[], None]) -> None:
+        """Begin to consume. Raises `Denied` if the account may not."""
+        await self._session.topics.ensure(self._topic)
+        for group in _readable(await self._session.topics.find(self._topic))[:1]:
+            try:
+                await self._leases.api.has_messages(group, self._topic, hold_s=0)
+            except TrimqError as error:
+                if isinstance(error, Denied):
+                    raise
+        self._session.runtime.spawn(self._run, window, on_message)
+
+    async def stop(self) -> None:
+        """Stop consuming, and release what was not delivered."""
+        self._scope.cancel()
+        await self._stopped.wait()
+        while self.ready:
+            self._leases.settle(self.ready.popleft(), Outcome.RELEASE)
+
+    async def get(self) -> Lease | None:
+        """Take one message, if there is one."""
+        for _ in range(2):
+            for group in await self._groups():
+                while found := await self._leases.pop(self._topic, group, 1):
+                    if found := await self._screen(found):
+                        return found[0]
+            if not await adopt_legacy_tasks(self._session, self._name, {}):
+                break
+        return None
+
+    async def purge(self) -> int:
+        """Delete the waiting messages, including those with an eta. Returns their number."""
+        await adopt_legacy_tasks(self._session, self._name, {})
+        admin, count = self._session.mq.admin, 0
+        groups = await self._groups()
+        while groups and (timers := await admin.timers(self._topic, limit=10_000)):
+            count += sum(await side_by_side(admin.cancel_timer, timers, most=64))
+        for group in groups:
+            while found := await self._leases.pop(self._topic, group, POP_MAX):
+                for lease in found:
+                    if self._decode(lease) and not await self._reroute(lease):
+                        self._leases.settle(lease, Outcome.ACK)
+                        count += 1
+                await self._leases.flush()
+        return count
+
+    async def _groups(self) -> list[str]:
+        groups = _readable(await self._session.topics.find(self._topic))
+        self._instance.rng.shuffle(groups)
+        return groups
+
+    async def _run(self, window: Window, on_message: Callable[[], None]) -> None:
+        routes, membership, reading = self._instance.routes, self._session.membership, set[str]()
+        routes.want(self._topic)
+        membership.add(self._topic)
+        try:
+            with self._scope:
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(keep_adopting, self._session, self._name)
+                    while True:
+                        for group in set(_readable(routes.known(self._topic))) - reading:
+                            reading.add(group)
+                            tasks.start_soon(self._read, group, window, on_message)
+                        await anyio.sleep(CHECK_S)
+        except Exception as error:
+            self.failure = error
+            on_message()
+            raise
+        finally:
+            membership.remove(self._topic)
+            routes.unwant(self._topic)
+            self._stopped.set()
+
+    async def _read(self, group: str, window: Window, on_message: Callable[[], None]) -> None:
+        rng, refusals = self._instance.rng, Refusals()
+        after_error, after_miss = Backoff(rng, first_s=0.05, most_s=1.0), Backoff(rng, first_s=0.002, most_s=0.1)
+        backlog = False
+        while True:
+            try:
+                if not backlog and not await self._leases.api.has_messages(group, self._topic, hold_s=HOLD_S):
+                    await anyio.sleep(after_miss.next_s())
+                    continue
+                async with window.reserve() as count:
+                    with anyio.CancelScope(shield=True):  # whatever is popped has to be delivered or released
+                        found = await self._leases.pop(self._topic, group, count)
+                        for lease in await self._screen(found):
+                            window.occupy(lease)
+                            self.ready.append(lease)
+                if found:
+                    on_message()
+                    after_miss.reset()
+                elif not backlog:  # all idle workers are notified: those that keep losing the race ask less often
+                    await anyio.sleep(after_miss.next_s())
+                backlog = len(found) == count
+                after_error.reset()
+                refusals.reset()
+            except TrimqError as error:
+                log.log(refusals.level(error), "pop failed", extra={"topic": self._topic, "error": error})
+                backlog = False
+                await anyio.sleep(after_error.next_s())
+                await self._instance.routes.find_leader(group)
+
+    async def _screen(self, found: list[Lease]) -> list[Lease]:
+        """The messages to deliver. The others are settled."""
+        valid = [lease for lease in found if self._decode(lease)]
+        if special := [lease for lease in valid if self._destination(lease) or self._is_early(lease)]:
+            moved = await side_by_side(self._move_on, special, most=64)
+            gone = {lease for lease, is_moved in zip(special, moved, strict=True) if is_moved}
+            valid = [lease for lease in valid if lease not in gone]
+        return await self._mark_revoked(valid) if any(task_id(lease.envelope) for lease in valid) else valid
+
+    def _decode(self, lease: Lease) -> bool:
+        try:
+            lease.envelope = unpack(lease.message.body)
+        except BadInput as error:
+            self._leases.settle(lease, Outcome.REJECT, error.message)
+            return False
+        return True
+
+    def _destination(self, lease: Lease) -> str | None:
+        """The other queue to which a message belongs, of those that shared this topic in the first release."""
+        name = legacy_queue(lease.message, lease.envelope, self._topic)
+        return name if name != self._name else None
+
+    def _is_early(self, lease: Lease) -> bool:
+        """Its eta is beyond the broker's longest timer, or it was stored without one."""
+        eta = eta_of(lease.envelope)
+        return eta is not None and eta - self._session.now() > EARLY
+
+    async def _reroute(self, lease: Lease) -> bool:
+        if (name := self._destination(lease)) is not None:
+            await self._store_again(lease, name)
+        return name is not None
+
+    async def _move_on(self, lease: Lease) -> bool:
+        """Store it where it belongs. If that fails, this worker takes it, and waits for its eta itself."""
+        try:
+            await self._store_again(lease, self._destination(lease) or self._name)
+        except TrimqError as error:
+            log.warning("task not rescheduled: it stays with this worker", extra={**lease.described, "error": error})
+            return False
+        return True
+
+    async def _store_again(self, lease: Lease, name: str) -> None:
+        topic = self._session.names.queue(name)
+        await self._session.enqueue(topic, lease.envelope, first_sent_ms=lease.message.born_ms)
+        self._leases.settle(lease, Outcome.ACK)
+
+    async def _mark_revoked(self, leases: list[Lease]) -> list[Lease]:
+        revocations = self._session.revocations
+        timed = any(lease.envelope["headers"].get("eta") for lease in leases)
+        catch_up = partial(revocations.catch_up, leases[0].replica_group, max_age_s=0 if timed else REVOCATIONS_S)
+        try:
+            await catch_up()
+        except TrimqError as error:
+            if timed and not isinstance(error, Denied):
+                for lease in leases:
+                    self._leases.settle(lease, Outcome.RELEASE)
+                raise
+        for lease in leases:
+            lease.revoked = revocations.covers(lease.envelope, lease.message.born_ms)
+        return leases
+
+
+def _readable(route: Route | None) -> list[str]:
+    return [group.name for group in route.groups if group.perm & PERM_READ] if route else []

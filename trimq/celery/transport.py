@@ -1,0 +1,126 @@
+"""kombu's transport: one connection, its channels, and the wait for messages."""
+
+from __future__ import annotations
+
+import atexit
+import os
+from importlib.metadata import version
+from time import monotonic  # noqa: TID251  (the caller's thread has no event loop)
+from typing import Any
+
+from kombu.transport import virtual
+
+from trimq.celery.channel import Channel
+from trimq.celery.feeds import Feed
+from trimq.celery.routing import Declaration
+from trimq.celery.runtime import Doorbell, Runtime
+from trimq.celery.session import Session, session_for
+from trimq.celery.settings import DEFAULT_PORT, Settings, visibility_timeout
+from trimq.errors import Busy, Disconnected, NoRoute, NotStored, SendUnknown
+
+__all__ = ["Transport"]
+
+
+class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
+    Channel = Channel
+    default_port = DEFAULT_PORT
+    driver_type = driver_name = "trimq"
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(["direct", "topic", "fanout"])
+    )
+    connection_errors = (*virtual.Transport.connection_errors, Busy, Disconnected, NoRoute, NotStored, SendUnknown)
+    recoverable_connection_errors = connection_errors
+    """kombu retries these. `BadRequest` and `Denied` reach the caller, since a retry cannot help."""
+    recoverable_channel_errors = ()
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        self.declared: dict[str, Declaration] = {}
+        self.feeds: dict[str, Feed] = {}
+        self._session: Session | None = None
+        self._doorbell: Doorbell | None = None
+        self._hub: Any = None
+        self._interrupted = False
+        self._pid = os.getpid()
+
+    def driver_version(self) -> str:
+        return version("trimq")
+
+    @property
+    def session(self) -> Session:
+        """Of this process, also if the connection was opened before a fork."""
+        if self._session is None or not self._session.runtime.is_alive:
+            runtime = Runtime.current()
+            self._session = runtime.call(session_for, runtime, self._settings)
+        return self._session
+
+    @property
+    def doorbell(self) -> Doorbell:
+        if self._doorbell is None:
+            self._doorbell = Doorbell()
+        return self._doorbell
+
+    def establish_connection(self) -> Any:
+        self._settings = Settings.of(self.client)
+        self.visibility_timeout = visibility_timeout(self.client.transport_options)
+        self.session.runtime.call(self.session.check)
+        return super().establish_connection()
+
+    def close_at_exit(self) -> None:
+        """Send the last acknowledgements even if the program never closes its connection."""
+        atexit.unregister(self._close_channels)
+        atexit.register(self._close_channels)
+
+    def _close_channels(self) -> None:
+        for channel in tuple(self.channels):
+            channel.close()
+
+    def close_connection(self, connection: Any) -> None:
+        atexit.unregister(self._close_channels)
+        super().close_connection(connection)
+        if self._hub is not None and self._pid == os.getpid():
+            self.unregister_from_event_loop(connection, self._hub)
+        if self._doorbell is not None:
+            self._doorbell.close()
+            self._doorbell = None
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        self._hub = loop
+        loop.add_reader(self.doorbell.socket.fileno(), self._on_doorbell)
+
+    def unregister_from_event_loop(self, connection: Any, loop: Any) -> None:
+        self._hub = None
+        if self._doorbell is not None and loop.poller is not None:
+            loop.remove(self._doorbell.socket.fileno())
+
+    def _on_doorbell(self) -> None:
+        """Deliver one message per turn of the worker's loop, so that its acknowledgements do not wait for the rest."""
+        if not self._deliver_one():
+            self.doorbell.wait(0)
+            if self._deliver_one():
+                self.doorbell.ring()
+
+    def interrupt(self) -> None:
+        """Make `drain_events` return, or the worker's loop turn. May be called from any thread."""
+        self._interrupted = True
+        if (doorbell := self._doorbell) is not None:
+            doorbell.ring()
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Deliver one message to its consumer. Raises `TimeoutError` if none arrives in time."""
+        deadline = None if timeout is None else monotonic() + timeout
+        while not self._deliver_one():
+            if self._interrupted and self._hub is None:
+                self._interrupted = False
+                return
+            left = None if deadline is None else deadline - monotonic()
+            if left is not None and left <= 0:
+                raise TimeoutError
+            self.doorbell.wait(left)
+        if self._hub is not None:  # more may be ready, and the bell was reset here
+            self.doorbell.ring()
+
+    def _deliver_one(self) -> bool:
+        """Commands go first, so that a revocation overtakes the tasks that are prefetched."""
+        channels = tuple(self.channels)
+        return any(each.deliver_from_feed() for each in channels) or any(each.deliver_task() for each in channels)

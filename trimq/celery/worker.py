@@ -1,0 +1,76 @@
+"""Adapts a Celery worker whose broker is trimq. Nothing here affects other workers, or programs that only send."""
+
+from __future__ import annotations
+
+import sys
+from functools import cache, wraps
+from typing import Any
+
+from celery import signals
+
+from trimq.logs import library_log
+
+__all__ = ["install", "is_running", "mark_revoked", "warn_unavailable"]
+
+log = library_log(__name__)
+
+_running = False
+
+
+def install() -> None:
+    signals.worker_init.connect(_adapt, weak=False)
+
+
+def is_running() -> bool:
+    """Whether this process is a worker on trimq."""
+    return _running
+
+
+def mark_revoked(task_id: str) -> None:
+    """Have the worker discard this task when it gets it."""
+    if (state := sys.modules.get("celery.worker.state")) is not None:
+        state.revoked.add(task_id)
+
+
+@cache
+def warn_unavailable(topic: str) -> None:
+    log.warning(
+        "this worker runs without remote control or events: it needs to send to and read a topic",
+        extra={"topic": topic},
+    )
+
+
+def _adapt(sender: Any, **_: Any) -> None:
+    from celery import bootsteps
+    from celery.worker.consumer import Consumer, Gossip, Mingle
+
+    with sender.app.connection_for_read() as connection:
+        if connection.transport.driver_type != "trimq":
+            return
+    global _running
+    _running = True
+    for step in (Mingle, Gossip):  # Celery enables them by a list of transports with fanout
+        step.compatible_transports = {*step.compatible_transports, "trimq"}
+
+    class PromptAcks(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
+        def __init__(self, consumer: Any, **options: Any) -> None:
+            super().__init__(consumer, **options)
+            _wake_on_call_soon(consumer)
+
+    steps = sender.app.steps["consumer"]
+    if not hasattr(Consumer, "call_soon_ack") and not any(step.name == PromptAcks.name for step in steps):
+        steps.add(PromptAcks)
+
+
+def _wake_on_call_soon(consumer: Any) -> None:
+    """Before Celery 5.7, a pool's acknowledgement waited until the consumer next woke up: for up to two seconds."""
+    call_soon = consumer.call_soon
+
+    @wraps(call_soon)
+    def call_and_wake(*args: Any, **options: Any) -> Any:
+        promise = call_soon(*args, **options)
+        if (connection := consumer.connection) is not None and hasattr(connection.transport, "interrupt"):
+            connection.transport.interrupt()
+        return promise
+
+    consumer.call_soon = call_and_wake
