@@ -4,7 +4,7 @@ The compiled modules are built where there is a compiler, and left out with a wa
 `TRIMQ_PURE=1` leaves them out on purpose: that wheel serves every machine.
 
 A wheel has `broker`, `namesrv` and `raft` in `trimq/_servers`, so that no other distribution's folders are overwritten
-(`trimq/servers.py` finds them). Its `.pth` file puts that folder behind all others, for `python -m broker`.
+(`trimq/servers.py` finds them). Its `.pth` file installs `trimq/server_finder.py`, for `python -m broker`.
 """
 
 import os
@@ -45,7 +45,9 @@ class Build(build):
         home.mkdir()
         for name in SERVERS:
             (root / name).rename(home / name)
-        (root / "trimq-servers.pth").write_text("trimq/_servers\n", encoding="ascii")
+        shutil.copy(root / "trimq" / "server_finder.py", root / "_trimq_server_finder.py")
+        hook = "import _trimq_server_finder; _trimq_server_finder.install()\n"
+        (root / "trimq-servers.pth").write_text(hook, encoding="ascii")
 
 
 setup(

@@ -12,20 +12,17 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Mapping
-from functools import cached_property
+from collections.abc import Callable
 from importlib.metadata import entry_points
-from types import MappingProxyType
 from typing import TYPE_CHECKING, Final
 
 from broker.config import BrokerConfig, ConfigError
 from broker.log.requests import Refused
 from broker.metadata.retry_topics import subscribed_topic
 from broker.store.pulls import Found
+from trimq.extensions import Message, Refuse
 from trimq.logs import ThrottledLog
 from trimq.message import names, properties
-from trimq.message.compression import decompress
-from trimq.message.imports import real_topic
 from trimq.message.record import unpack_records
 from trimq.wire.codes import ResponseCode
 
@@ -44,31 +41,6 @@ HOOKS: Final = {
 }
 """Method → the code of its refusals. Producers give a message up at the first; consumers ask again after the second."""
 REASON_MAX: Final = 500
-
-
-class Refuse(Exception):
-    """An extension's no. The client is told the text."""
-
-
-class Message:
-    """A message as extensions see it. Body and properties are decoded when they are asked for."""
-
-    def __init__(self, topic: str, body: bytes | memoryview, raw: bytes | str = b"", sys_flag: int = 0) -> None:
-        self.topic = real_topic(topic, raw if isinstance(raw, bytes) else raw.encode(errors="replace"))
-        """As consumers see it: for a retry or a redriven dead letter, the topic that it was first sent to."""
-        self._body = body
-        self._raw = raw
-        self._sys_flag = sys_flag
-
-    @cached_property
-    def body(self) -> bytes:
-        """Expanded, if its producer has compressed it."""
-        return decompress(self._body, self._sys_flag)
-
-    @cached_property
-    def properties(self) -> Mapping[str, str]:
-        """The user's, and the system's such as `TAGS`, `KEYS` and `UNIQ_KEY`."""
-        return MappingProxyType(properties.parse(self._raw))
 
 
 def _load(name: str) -> dict[str, Callable[..., object]]:

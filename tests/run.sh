@@ -25,6 +25,8 @@ if [ "$mode" != interop ]; then
   check ruff check .
   check mypy
   check mypy --platform darwin --cache-dir .mypy_cache/darwin
+  check mypy --platform win32 --cache-dir .mypy_cache/win32 -p trimq.client -p trimq.blocking -m trimq.app -m trimq.outbox \
+    -m trimq.cli.run
   check lint-imports
 fi
 case "$mode" in

@@ -1,187 +1,372 @@
-"""An application of handlers: functions that say which topic they are for.
+"""A service as a set of handlers, each declared with its topic.
 
     from trimq.app import App
 
-    app = App("127.0.0.1:9876")
+    app = App()
 
     @app.on("orders", group="billing", to="bills")
     async def bill(order: Order) -> Bill:
         ...
 
-    app.run()                                  # until Ctrl-C or SIGTERM
-    FastAPI(lifespan=app.lifespan)             # or with a web application
+Run it with `trimq run module:app`, with `app.run()`, or inside a web application: `FastAPI(lifespan=app.lifespan)`.
 
-A handler gets what its parameters ask for: a `Received`, or the body as `bytes`, `str`, or any type that JSON can be
-read into, by msgspec or by the type's own `model_validate_json` (pydantic). A body that cannot be read will never be:
-it is a dead letter. What a handler returns is sent `to` a topic, before its message is acknowledged. A plain
-function is called in a thread.
+A parameter's annotation selects what it receives: the `Received` message, or its body as `bytes`, `str`, or any type
+that `Received.json` can decode. A body that fails validation becomes a dead letter. The return value is sent `to` a
+topic before the message is acknowledged. A plain function runs in a thread.
 """
 
 from __future__ import annotations
 
 import inspect
+import os
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+import sys
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
+from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any, Self, TypeVar, get_type_hints
+from operator import attrgetter
+from typing import Any, Literal, Self, TypeAlias, TypedDict, TypeVar, Unpack, cast, get_type_hints
 
 import anyio
-import anyio.to_thread
-import msgspec
+import anyio.abc
+import sniffio
 
-from trimq.client.client import Client, connect
-from trimq.client.model import EVERYTHING, DeadLetter, Filter, Received
+from trimq.client.bodies import decoder
+from trimq.client.callbacks import as_async
+from trimq.client.client import Client, connect, default_namesrv
+from trimq.client.delivery import check_concurrency
+from trimq.client.mistakes import needs_asyncio
+from trimq.client.model import EVERYTHING, Filter, Received, Start
+from trimq.client.options import ConnectOptions, Limits, PopOptions, PushOptions
 from trimq.client.pop_consumer import PopConsumer
 from trimq.client.push_consumer import PushConsumer
 from trimq.client.timing import open_background
-from trimq.errors import BadRequest
+from trimq.errors import BadRequest, NoRoute
+from trimq.escape import escape
+from trimq.message.allocation import AllocationStrategy
+from trimq.message.names import check_topic
+from trimq.message.retry import RetryPolicy
 
-__all__ = ["App"]
+__all__ = ["App", "CallNext", "HandlerOptions", "Middleware"]
+
+CallNext: TypeAlias = Callable[[Received], Awaitable[object]]
+"""Runs the remaining middleware and the handler, and returns the handler's result."""
+Middleware: TypeAlias = Callable[[Received, CallNext], Awaitable[object]]
 
 F = TypeVar("F", bound=Callable[..., object])
+M = TypeVar("M", bound=Middleware)
+R = TypeVar("R", bound=Callable[[], AsyncIterator[object]])
+
+STOP_POLL_S = 0.1
+
+
+class HandlerOptions(TypedDict, total=False):
+    """The options of `Client.subscribe` and `Client.pop`, as `App.on` takes them."""
+
+    filter: Filter
+    ordered: bool
+    start: Start | datetime
+    max_attempts: int
+    strict_filter: bool
+    # only without `pop`
+    mode: Literal["cluster", "broadcast"]
+    prefetch: int | None
+    limits: Limits
+    allocation: AllocationStrategy
+    offsets_file: str | os.PathLike[str] | None
+    # only with `pop`
+    invisible: float
 
 
 @dataclass(frozen=True, slots=True)
 class _Handler:
     function: Callable[..., object]
-    is_async: bool
     filter: Filter
     to: str | None
 
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """A consumer group has one consumer, whatever its topics: what failed comes back to the group, not to a topic."""
+    """A consumer group has one consumer for all its topics, because retries return to the group."""
 
     concurrency: int
     pop: bool
-    options: dict[str, Any]  # those of `Client.subscribe` or `Client.pop`
+    retry: RetryPolicy | None
+    options: dict[str, Any]
     handlers: dict[str, _Handler] = field(default_factory=dict, compare=False)
 
 
 class App:
-    """See the module docstring. Arguments as `trimq.connect`."""
+    """See the module docstring. Arguments as `trimq.connect`.
 
-    def __init__(self, namesrv: str | None = None, **connection: Any) -> None:  # Any: the arguments of `connect`
-        self._connect = partial(connect, namesrv, **connection)
+    `shutdown_timeout`: the seconds that running handlers get to finish when the application stops.
+    """
+
+    def __init__(
+        self,
+        namesrv: str | Sequence[str] | None = None,
+        *,
+        shutdown_timeout: float = 5.0,
+        **connection: Unpack[ConnectOptions],
+    ) -> None:
+        if not shutdown_timeout >= 0:
+            raise BadRequest(f"shutdown_timeout={shutdown_timeout}: it must be 0 or more seconds")
+        self.namesrv = namesrv
+        self._connection = connection
+        self._shutdown_timeout = shutdown_timeout
         self._groups: dict[str, _Group] = {}
+        self._middleware: list[Middleware] = []
+        self._resources: list[Callable[[], AbstractAsyncContextManager[object]]] = []
         self._client: Client | None = None
+        self._consumers: list[PopConsumer | PushConsumer] = []
 
     @property
     def mq(self) -> Client:
         """The client, while the application runs."""
         if self._client is None:
-            raise RuntimeError("the application does not run: this is for handlers, and inside `async with app.open()`")
+            raise RuntimeError("the application does not run: use app.mq in handlers, or in `async with app.open()`")
         return self._client
 
-    def on(
-        self, topic: str, *, group: str, to: str | None = None, concurrency: int = 20, pop: bool = False, **options: Any
-    ) -> Callable[[F], F]:
-        """Have the function called for each message of `topic`, up to `concurrency` at a time.
+    # Declarations
 
-        `to`: the topic for what it returns. `pop`: take messages one by one (`Client.pop`) instead of by queues.
-        Further options as `Client.subscribe` or `Client.pop`. Handlers of one group share `concurrency`, and differ in
-        topic, `filter` and `to` only: else `BadRequest`.
+    def on(
+        self,
+        topic: str,
+        *,
+        group: str,
+        to: str | None = None,
+        concurrency: int = 20,
+        pop: bool = False,
+        retry: RetryPolicy | None = None,
+        **options: Unpack[HandlerOptions],
+    ) -> Callable[[F], F]:
+        """Call the function for each message of `topic`, up to `concurrency` at a time.
+
+        `to`: the topic for its results. `pop`: share messages (`Client.pop`) instead of queues. `retry`: the group's
+        retry policy, which is stored on the brokers at startup. Other options as `Client.subscribe` or `Client.pop`.
+        Handlers of one group share `concurrency`, and may differ only in topic, `filter` and `to`.
         """
-        wanted = options.pop("filter", EVERYTHING)
+        shared: dict[str, Any] = {**options}
+        (PopOptions if pop else PushOptions)(topic, group=group, **shared)  # so that errors point to this declaration
+        check_concurrency(concurrency)
+        if to is not None:
+            check_topic(to)
+        if not isinstance(cast(object, retry), RetryPolicy | None):
+            raise BadRequest(f"retry={retry!r}", advice="pass trimq.RetryPolicy(max_attempts=..., delays=[...])")
+        wanted = shared.pop("filter", EVERYTHING)
 
         def decorate(function: F) -> F:
-            requested = _Group(concurrency, pop, options)
+            requested = _Group(concurrency, pop, retry, shared)
             known = self._groups.setdefault(group, requested)
             if topic in known.handlers or known != requested:
                 clash = f"for {topic!r}" if topic in known.handlers else "with other options"
                 raise BadRequest(f"the group {group!r} has a handler {clash}", advice="give each a group of its own")
-            known.handlers[topic] = _Handler(function, inspect.iscoroutinefunction(function), wanted, to)
+            known.handlers[topic] = _Handler(function, wanted, to)
             return function
 
         return decorate
 
+    def middleware(self, function: M) -> M:
+        """Wrap every handler in `async def function(message, call_next)`. The first one declared is the outermost."""
+        self._middleware.append(function)
+        return function
+
+    def resource(self, function: R) -> R:
+        """Run an async generator up to its `yield` before the first handler, and the rest after the last."""
+        if not inspect.isasyncgenfunction(cast(object, function)):
+            raise BadRequest("a resource must be an `async def` function with one `yield`")
+        self._resources.append(asynccontextmanager(function))
+        return function
+
+    # Running
+
+    def open(self, namesrv: str | Sequence[str] | None = None) -> AbstractAsyncContextManager[Self]:
+        """Handle messages while the block runs. `namesrv` replaces the application's address."""
+        return self._open(namesrv, {name: group.retry for name, group in self._groups.items() if group.retry})
+
     @asynccontextmanager
-    async def open(self) -> AsyncIterator[Self]:
-        """Handle messages for as long as the block runs; handlers that have begun then get five seconds to end."""
-        async with self._connect() as client, open_background() as tasks, AsyncExitStack() as stack:
-            self._client = client
+    async def _open(
+        self, namesrv: str | Sequence[str] | None, policies: Mapping[str, RetryPolicy]
+    ) -> AsyncIterator[Self]:
+        dispatchers = {name: self._dispatcher(group) for name, group in self._groups.items()}
+        async with AsyncExitStack() as stack:
+            client = self._client = await stack.enter_async_context(
+                connect(namesrv or self.namesrv, **self._connection)
+            )
             stack.callback(setattr, self, "_client", None)
-            consumers: list[PopConsumer | PushConsumer] = []
+            for resource in self._resources:
+                await stack.enter_async_context(resource())
+            for name, policy in policies.items():
+                await _declare_policy(client, name, policy)
+            self._consumers = []
             for name, group in self._groups.items():
                 topics = {topic: handler.filter for topic, handler in group.handlers.items()}
-                if group.pop:
-                    consumers.append(await stack.enter_async_context(client.pop(topics, group=name, **group.options)))
-                else:
-                    opening = client.subscribe(topics, group=name, **group.options)
-                    consumers.append(await stack.enter_async_context(opening))
-                await tasks.start(partial(consumers[-1].run, self._dispatch(group), concurrency=group.concurrency))
+                opening = (client.pop if group.pop else client.subscribe)(topics, group=name, **group.options)
+                self._consumers.append(await stack.enter_async_context(opening))
+            await stack.enter_async_context(self._handling(dispatchers))
             yield self
-            for consumer in consumers:
-                consumer.stop()
+
+    @asynccontextmanager
+    async def _handling(self, dispatchers: Mapping[str, CallNext]) -> AsyncIterator[None]:
+        """Run the handlers; at the end, wait for those in progress and then cancel them."""
+        idle = [anyio.Event() for _ in self._consumers]
+
+        async def run(consumer: PopConsumer | PushConsumer, done: anyio.Event) -> None:
+            try:
+                await consumer.run(dispatchers[consumer.group], concurrency=self._groups[consumer.group].concurrency)
+            finally:
+                done.set()
+
+        async with open_background() as tasks:
+            for consumer, done in zip(self._consumers, idle, strict=True):
+                tasks.start_soon(run, consumer, done)
+            try:
+                yield
+            finally:
+                for consumer in self._consumers:
+                    consumer.stop()
+                with anyio.move_on_after(self._shutdown_timeout, shield=True):
+                    for done in idle:
+                        await done.wait()
 
     @asynccontextmanager
     async def lifespan(self, _: object = None) -> AsyncIterator[None]:
-        """`open`, as FastAPI, Starlette and Litestar take it."""
+        """`open`, in the form that FastAPI, Starlette and Litestar take."""
         async with self.open():
             yield
 
     def run(self, *, backend: str = "trio") -> None:
-        """Serve until Ctrl-C or SIGTERM. `backend="asyncio"` for handlers that need it."""
-        anyio.run(self._serve, backend=backend)
+        """Serve until Ctrl-C or SIGTERM. Pass `backend="asyncio"` for handlers that need it."""
+        self._run(backend, threading.Event(), lambda: None)
 
-    async def _serve(self) -> None:
-        with anyio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-            async with self.open():
-                await anext(aiter(signals))
+    def _run(self, backend: str, stop: threading.Event, started: Callable[[], None]) -> None:
+        with _stopping_at_signals(stop):
+            anyio.run(self._serve, stop, started, backend=backend)
 
-    def _dispatch(self, group: _Group) -> Callable[[Received], Awaitable[None]]:
+    async def _serve(self, stop: threading.Event, started: Callable[[], None]) -> None:
+        async with self.open():
+            address = self.namesrv or default_namesrv()
+            groups = "; ".join(f"{', '.join(each.handlers)} (group {name})" for name, each in self._groups.items())
+            where = address if isinstance(address, str) else ";".join(address)
+            line = f"trimq: consuming {groups or 'nothing'} from {where}"
+            sys.stderr.write(f"{escape(line)} [{sniffio.current_async_library()}, pid {os.getpid()}]\n")
+            started()
+            while not stop.is_set():  # noqa: ASYNC110  (asyncio cannot wait for signals on Windows)
+                await anyio.sleep(STOP_POLL_S)
+
+    def _dispatcher(self, group: _Group) -> CallNext:
         """The one handler of a consumer group: it calls the function for the message's topic."""
         readers = {topic: _readers(handler.function) for topic, handler in group.handlers.items()}
         threads = anyio.CapacityLimiter(group.concurrency)
+        under_trio = sniffio.current_async_library() == "trio"
+
+        async def call_handler(message: Received) -> object:
+            topic = _declared_topic(group, message)
+            function = group.handlers[topic].function
+            arguments = [read(message) for read in readers[topic].positional]
+            named = {name: read(message) for name, read in readers[topic].named.items()}
+            if inspect.iscoroutinefunction(function):
+                return await function(*arguments, **named)
+            return await as_async(lambda _: function(*arguments, **named), threads)(None)
+
+        chain: CallNext = call_handler
+        for middleware in reversed(self._middleware):
+            chain = partial(_call_middleware, middleware, chain)
 
         async def handle(message: Received) -> None:
-            topic = message.topic
-            if topic not in group.handlers:
-                topic = next((pattern for pattern in group.handlers if fnmatchcase(topic, pattern)), topic)
-            handler = group.handlers.get(topic)
-            if handler is None:  # a retry that an earlier version of the application has left
-                raise LookupError(f"the group has no handler for the topic {message.topic!r}")
-            call = partial(handler.function, *[read(message) for read in readers[topic]])
-            result = call() if handler.is_async else await anyio.to_thread.run_sync(call, limiter=threads)
-            if inspect.isawaitable(result):
-                result = await result
-            if handler.to is not None and result is not None:
-                await self.mq.send(handler.to, _written(result))
+            try:
+                result = await chain(message)
+            except Exception as error:
+                if under_trio and needs_asyncio(error):
+                    raise RuntimeError(
+                        "the handler uses asyncio, but the application runs on Trio:"
+                        ' start it with `trimq run`, or call app.run(backend="asyncio")'
+                    ) from error
+                raise
+            if result is not None and (to := group.handlers[_declared_topic(group, message)].to) is not None:
+                await self.mq.send(to, result)
 
         return handle
 
 
-def _readers(function: Callable[..., object]) -> list[Callable[[Received], object]]:
-    """What makes the handler's arguments of a message."""
-    hints = get_type_hints(function)
-    return [_reader(hints.get(name, Received)) for name in inspect.signature(function).parameters]
+def _call_middleware(middleware: Middleware, call_next: CallNext, message: Received) -> Awaitable[object]:
+    return middleware(message, call_next)
+
+
+def _declared_topic(group: _Group, message: Received) -> str:
+    """The name or pattern under which the message's handler was declared."""
+    if message.topic in group.handlers:
+        return message.topic
+    for pattern in group.handlers:
+        if fnmatchcase(message.topic, pattern):
+            return pattern
+    # A retry left by an earlier version of the application.
+    raise LookupError(f"the group has no handler for the topic {message.topic!r}")
+
+
+async def _declare_policy(client: Client, group: str, policy: RetryPolicy) -> None:
+    """Write it only if it differs, since that needs an administrator's rights."""
+    with suppress(NoRoute, BadRequest):  # a new group, or copies that differ
+        if await client.admin.retry_policy(group) == policy:
+            return
+    await client.admin.set_retry_policy(group, policy)
+
+
+@contextmanager
+def _stopping_at_signals(stop: threading.Event) -> Iterator[None]:
+    """The first Ctrl-C or SIGTERM sets `stop`; a second one ends the process at once."""
+    numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
+
+    def first(*_: object) -> None:
+        for number in numbers:
+            signal.signal(number, signal.SIG_DFL)
+        stop.set()
+
+    previous = {number: signal.signal(number, first) for number in numbers}
+    try:
+        yield
+    finally:
+        for number, handler in previous.items():
+            signal.signal(number, handler or signal.SIG_DFL)
+
+
+@dataclass(frozen=True, slots=True)
+class _Readers:
+    """The functions that make a handler's arguments from a message."""
+
+    positional: list[Callable[[Received], object]]
+    named: dict[str, Callable[[Received], object]]
+
+
+def _readers(function: Callable[..., object]) -> _Readers:
+    annotated: Any = function
+    while isinstance(annotated, partial):
+        annotated = annotated.func
+    bound = function.keywords if isinstance(function, partial) else {}
+    hints = get_type_hints(annotated if inspect.isroutine(annotated) else type(annotated).__call__, include_extras=True)
+    found = _Readers([], {})
+    for name, parameter in inspect.signature(function).parameters.items():
+        if name in bound or parameter.kind is parameter.VAR_KEYWORD:
+            continue
+        read = _reader(hints.get(name, Received))
+        if parameter.kind is parameter.KEYWORD_ONLY:
+            found.named[name] = read
+        else:
+            found.positional.append(read)
+    return found
 
 
 def _reader(wanted: Any) -> Callable[[Received], object]:  # Any: whatever stands for a type in an annotation
-    if wanted in (Received, Any):
+    plain = wanted.__origin__ if hasattr(wanted, "__metadata__") else wanted
+    if plain in (Received, Any):
         return lambda message: message
-    if wanted is bytes:
-        return lambda message: message.body
-    if wanted is str:
-        decode: Callable[[bytes], object] = bytes.decode
-    else:
-        decode = getattr(wanted, "model_validate_json", None) or msgspec.json.Decoder(wanted).decode
-
-    def read(message: Received) -> object:
-        try:
-            return decode(message.body)
-        except ValueError as error:  # of msgspec, pydantic and UTF-8 alike
-            raise DeadLetter(f"not a {getattr(wanted, '__name__', wanted)}: {error}") from error
-
-    return read
-
-
-def _written(result: object) -> bytes | str:
-    if isinstance(result, bytes | str):
-        return result
-    dump = getattr(result, "model_dump_json", None)
-    return str(dump()) if dump is not None else msgspec.json.encode(result)
+    if plain in (bytes, str):
+        return attrgetter("body" if plain is bytes else "text")
+    if hasattr(plain, "model_validate_json"):
+        wanted = plain
+    decoder(wanted)  # an unsupported type fails at startup
+    return lambda message: message.json(wanted)

@@ -3,7 +3,7 @@
 import json
 from ipaddress import ip_address
 
-from broker.extensions import Message, Refuse
+from trimq.extensions import Message, Refuse
 
 
 class Orders:

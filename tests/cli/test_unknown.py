@@ -33,6 +33,7 @@ OFFLINE = {
     "certs": "writes local files",
     **{f"context {verb}": "uses a local file" for verb in ("list", "show", "create", "update", "use", "delete")},
     "admin diverged list": "reads a local file",
+    "run": "runs an application; its errors are checked in tests/cli/test_run.py",
     "standalone": "starts its own servers",
     "drill": "starts its own cluster",
     "init": "writes local files",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio  # noqa: TID251
+import functools
 import threading
 from dataclasses import dataclass
 
@@ -135,3 +137,93 @@ def test_handlers_that_cannot_share_a_group_are_refused() -> None:
         app.on("orders", group="billing", filter=trimq.Tag("paid"))(print)
     with pytest.raises(trimq.errors.BadRequest, match="with other options"):
         app.on("refunds", group="billing", ordered=True)(print)
+
+
+def test_a_wrong_option_is_refused_where_it_is_declared() -> None:
+    with pytest.raises(TypeError, match="orderd"):
+        App().on("orders", group="billing", orderd=True)
+    with pytest.raises(TypeError, match="invisible"):
+        App().on("orders", group="billing", invisible=5)
+
+
+@pytest.mark.trimq(raises=ConnectionError)
+@pytest.mark.parametrize("options", [{}, {"pop": True}, {"ordered": True}, {"mode": "broadcast"}], ids=str)
+def test_a_service_with_retries_middleware_and_a_resource(mq_app, options: dict) -> None:
+    app = App("127.0.0.1:1")
+    events = []
+
+    @app.resource
+    async def database():
+        events.append("open")
+        yield
+
+    for name in ("outer", "inner"):
+
+        @app.middleware
+        async def record(message, call_next, name=name):
+            events.append((name, message.attempt))
+            return await call_next(message)
+
+    @app.on("orders", group="billing", to="bills", retry=trimq.RetryPolicy(max_attempts=2, delays=[600]), **options)
+    async def bill(order: Order, *, message: trimq.Received) -> Bill:
+        if order.count == 0:
+            raise ConnectionError(f"attempt {message.attempt}")
+        return Bill(order.count * 3)
+
+    service = mq_app(app)
+    assert service.messages("bills") == []
+    service.send("orders", Order("lamp", 2))
+    assert service.messages("bills", Bill) == [Bill(6)]
+    service.send("orders", Order("lamp", 0))
+    assert events == ["open", ("outer", 1), ("inner", 1), ("outer", 1), ("inner", 1), ("outer", 2), ("inner", 2)]
+    assert [letter.reason for letter in service.dead_letters("billing")] == ["attempt 2"]
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_the_life_of_an_application(mq: BrokerThread, backend: str) -> None:
+    """The policy is stored, a plain wrapper's coroutine is awaited, and resources outlive a handler that hangs."""
+    app, events = App(shutdown_timeout=0.05), []
+    policy = trimq.RetryPolicy(max_attempts=3, delays=[1, 10])
+
+    @app.resource
+    async def database():
+        yield
+        events.append("closed")
+
+    async def main() -> None:
+        begun = anyio.Event()
+
+        async def bill(order: Order) -> None:
+            begun.set()
+            try:
+                await anyio.sleep_forever()
+            finally:
+                events.append(order)
+
+        app.on("orders", group="billing", retry=policy)(functools.wraps(bill)(lambda order: bill(order)))
+        async with app.open(mq.namesrv):
+            assert await app.mq.admin.retry_policy("billing") == policy
+            await app.mq.send("orders", Order("lamp", 1))
+            await begun.wait()
+
+    anyio.run(main, backend=backend)
+    assert events == [Order("lamp", 1), "closed"]
+
+
+@pytest.mark.trimq(raises=RuntimeError)
+@pytest.mark.parametrize("seconds", [0, 1])
+def test_asyncio_in_a_handler_under_trio_names_the_remedy(mq: BrokerThread, caplog, seconds: int) -> None:
+    app = App(mq.namesrv)
+
+    @app.on("orders", group="billing")
+    async def bill(order: bytes) -> None:
+        await asyncio.sleep(seconds)
+
+    async def main() -> None:
+        async with app.open():
+            await app.mq.send("orders", b"lamp")
+            while "handler failed" not in caplog.text:  # noqa: ASYNC110
+                await anyio.sleep(0.01)
+
+    anyio.run(main, backend="trio")
+    assert 'app.run(backend="asyncio")' in caplog.text

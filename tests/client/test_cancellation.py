@@ -14,6 +14,7 @@ import anyio
 import pytest
 
 from trimq import Start, blocking, connect
+from trimq.client.timing import open_background
 from trimq.standalone import BrokerThread
 
 Names = Callable[[str], str]
@@ -133,3 +134,24 @@ def test_the_consume_command_commits_on_a_signal(broker: BrokerThread, fresh: Na
         finally:
             process.kill()
     assert committed(broker.namesrv, topic, group) == 3
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_background_tasks_do_not_inherit_the_deadline_of_their_block(backend: str) -> None:
+    async def report(*, task_status: anyio.abc.TaskStatus[None]) -> None:
+        task_status.started()
+        await anyio.lowlevel.checkpoint()
+        deadlines.append(anyio.current_effective_deadline())
+        await anyio.sleep_forever()
+
+    async def main() -> None:
+        with anyio.move_on_after(3600) as scope:
+            async with open_background() as tasks:
+                await tasks.start(report)
+                await anyio.wait_all_tasks_blocked()
+                scope.cancel()
+                await anyio.sleep_forever()
+
+    deadlines: list[float] = []
+    anyio.run(main, backend=backend)
+    assert deadlines == [float("inf")]

@@ -13,7 +13,10 @@ import trio
 
 import trimq
 from trimq import Start, blocking
+from trimq.cli.connection import DEFAULT_NAMESRV
+from trimq.client.client import default_namesrv
 from trimq.client.encoding import prepare
+from trimq.client.mistakes import similar_topic
 from trimq.client.options import PushOptions
 from trimq.errors import BadRequest
 from trimq.logs import FactsFormatter
@@ -139,6 +142,56 @@ def test_an_async_handler_without_an_event_loop_is_refused(mq: BrokerThread) -> 
         pytest.raises(BadRequest, match="nobody would await"),
     ):
         orders.run(bill)
+
+
+@simulated
+async def test_a_misspelt_topic(sim: Simulation, warned: Warned) -> None:
+    async with sim.client() as mq:
+        await mq.admin.create_topic("orders")
+        await mq.admin.create_topic("refunds")
+        async with mq.subscribe("ordres", group="billing"), mq.pop("refund", group="accounts"):
+            pass
+    assert [line.partition("  ")[0] for line in warned()] == [
+        "subscribed to 'ordres', which did not exist: did you mean 'orders'?",
+        "subscribed to 'refund', which did not exist: did you mean 'refunds'?",
+    ]
+
+
+@pytest.mark.parametrize(("one", "other"), [("shard-1", "shard-2"), ("orders-eu", "orders-us"), ("jobs1", "jobs2")])
+def test_sibling_topics_are_not_misspellings(one: str, other: str) -> None:
+    assert similar_topic(one, [other]) is None
+
+
+def test_a_block_that_is_not_entered_says_how(mq: BrokerThread) -> None:
+    async def main() -> None:
+        advice = r"write `async with trimq.connect\(...\) as mq:`"
+        with pytest.raises(TypeError, match=advice):
+            await trimq.connect()
+        with pytest.raises(AttributeError, match=advice):
+            await trimq.connect().send("orders", b"")
+        with pytest.raises(TypeError, match=r"trimq\.blocking"), trimq.connect():
+            pass
+        async with trimq.connect(mq.namesrv) as client:
+            with pytest.raises(TypeError, match=r"async with mq\.subscribe"):
+                aiter(client.subscribe("orders", group="billing"))
+            with pytest.raises(BadRequest, match="a topic and a body, not a Message"):
+                await client.send(trimq.Message(topic="orders", body=b""))
+
+    trio.run(main)
+    with pytest.raises(AttributeError, match=r"write `with blocking\.connect"):
+        blocking.connect().send("orders", b"")
+    with blocking.connect(mq.namesrv) as client:
+        with pytest.raises(TypeError, match="write `with subscribe"):
+            iter(client.subscribe("orders", group="billing"))
+        with pytest.raises(BadRequest, match="a topic and a body, not a Message"):
+            client.send(trimq.Message(topic="orders", body=b""))
+
+
+def test_the_default_address_is_that_of_the_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("NAMESRV_ADDR", raising=False)
+    assert default_namesrv() == DEFAULT_NAMESRV
+    monkeypatch.setenv("NAMESRV_ADDR", "127.0.0.1:1")
+    assert default_namesrv() == "127.0.0.1:1"
 
 
 FORKING = """

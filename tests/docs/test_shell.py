@@ -19,7 +19,7 @@ import pytest
 
 import namesrv.config
 from broker.config import load_config
-from tests.docs import test_examples
+from tests.docs import test_examples, test_workers
 from tests.docs.blocks import PAGES, ROOT, Block, blocks, lines_of
 from tests.interop import test_frameworks, test_manual, three_machines
 from trimq.cli import main
@@ -152,6 +152,7 @@ def test_every_block_is_run_by_a_test(page: str) -> None:
     named = [
         *vars(three_machines).values(),
         *globals().values(),
+        *vars(test_workers).values(),
         *vars(test_manual).values(),
         *vars(test_frameworks).values(),
     ]

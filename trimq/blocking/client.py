@@ -80,6 +80,12 @@ def _next_message(consumer: AsyncIterator[AsyncReceived], portal: Portal, timeou
     return None if message is None else Received(message, portal)
 
 
+def _required(message: Received | None) -> Received:
+    if message is None:
+        raise TimeoutError("no message arrived")
+    return message
+
+
 def _run_in_threads(
     run: Callable[[Callable[[AsyncReceived], Awaitable[None]]], Awaitable[None]],
     handler: Callable[[Received], object],
@@ -642,6 +648,10 @@ class PushConsumer:
         """The next message, or None if none arrives within `timeout` seconds or the consumer has stopped."""
         return _next_message(self._inner, self._portal, timeout)
 
+    def get(self, *, timeout: float | None = None) -> Received:
+        """The next message. Raises `TimeoutError` if none arrives within `timeout` seconds or the consumer stops."""
+        return _required(self.poll(timeout=timeout))
+
     def run(
         self, handler: Callable[[Received], object], *, concurrency: int = 20, timeout: float | None = None
     ) -> None:
@@ -711,6 +721,10 @@ class PopConsumer:
     def poll(self, *, timeout: float | None = 15.0) -> Received | None:
         """The next message, or None if none arrives within `timeout` seconds or the consumer has stopped."""
         return _next_message(self._inner, self._portal, timeout)
+
+    def get(self, *, timeout: float | None = None) -> Received:
+        """The next message. Raises `TimeoutError` if none arrives within `timeout` seconds or the consumer stops."""
+        return _required(self.poll(timeout=timeout))
 
     def run(
         self,

@@ -132,6 +132,7 @@ main = LazyGroup(
         "Send and receive": {
             "send": CommandEntry("trimq.cli.send:command", "Send messages from arguments, files or standard input."),
             "consume": CommandEntry("trimq.cli.consume:command", "Print messages as they arrive."),
+            "run": CommandEntry("trimq.cli.run:command", "Run a Python application's message handlers."),
         },
         "Manage": {
             "topic": CommandEntry("trimq.cli.nouns.topic:command", "Topics: list, create, retention, purge, delete."),

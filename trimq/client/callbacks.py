@@ -32,12 +32,15 @@ def report_recovery(message_id: str) -> None:
         observer(message_id, None)
 
 
-def as_async(function: Callable[[A], Awaitable[R] | R], concurrency: int) -> Callable[[A], Awaitable[R]]:
+def as_async(
+    function: Callable[[A], Awaitable[R] | R], concurrency: int | anyio.CapacityLimiter
+) -> Callable[[A], Awaitable[R]]:
     """Run a plain function in up to `concurrency` worker threads, and an async one on the event loop.
 
     An awaitable result, such as that of `lambda message: handle(message, db)`, is awaited on the loop.
     """
-    threads = None if _is_async(function) else anyio.CapacityLimiter(concurrency)
+    limiter = anyio.CapacityLimiter(concurrency) if isinstance(concurrency, int) else concurrency
+    threads = None if _is_async(function) else limiter
 
     async def call(argument: A) -> R:
         if threads is None:

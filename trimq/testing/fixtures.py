@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import pytest
 
 if TYPE_CHECKING:
+    from trimq.app import App
     from trimq.standalone import BrokerThread
     from trimq.testing.cluster import ClusterThread
+    from trimq.testing.service import Service
 
-__all__ = ["mq", "mq_cluster"]
+__all__ = ["mq", "mq_app", "mq_cluster"]
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -94,6 +96,16 @@ def mq(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory)
     configure = BrokerConfig(broker_name="standalone", cluster_name="standalone", **settings) if settings else None
     with _failing_on_handler_errors(request), BrokerThread(directory, configure) as broker:
         yield broker
+
+
+@pytest.fixture
+def mq_app(mq: BrokerThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[App], Service]]:
+    """Runs an `App` against `mq` until the test ends: `service = mq_app(app)`, then `service.send(topic, body)`."""
+    from trimq.testing.service import open_service
+
+    monkeypatch.setenv("NAMESRV_ADDR", mq.namesrv)  # for clients that handlers open themselves
+    with ExitStack() as stack:
+        yield lambda app: stack.enter_context(open_service(app, mq.namesrv))
 
 
 @pytest.fixture

@@ -1,0 +1,111 @@
+"""`trimq run`, as processes."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.ports import free_port
+from trimq import blocking
+
+pytestmark = [pytest.mark.slow, pytest.mark.computes]
+
+SERVICE = """
+import asyncio, sys
+from trimq.app import App
+
+app = App(shutdown_timeout=60)
+
+@app.on("orders", group="billing", to="bills", pop=True)
+async def bill(order: dict) -> dict:
+    print("begun", file=sys.stderr)
+    await asyncio.sleep(order["seconds"])
+    return {"version": 1}
+"""
+
+
+@contextmanager
+def running(folder: Path, *arguments: str):
+    command = [Path(sys.executable).with_name("trimq"), "run", *arguments]
+    with subprocess.Popen(command, cwd=folder, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def ready(process: subprocess.Popen) -> int:
+    """The process id in the next startup line."""
+    for line in process.stderr:
+        if found := re.fullmatch(r"trimq: consuming orders \(group billing\) from \S+ \[asyncio, pid (\d+)\]\n", line):
+            return int(found[1])
+    raise AssertionError("no worker started")
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    (tmp_path / "billing.py").write_text(SERVICE)
+    return tmp_path
+
+
+def test_sigterm_lets_a_handler_finish(mq, project: Path) -> None:
+    with blocking.connect(mq.namesrv) as client, running(project, "billing:app", "-n", mq.namesrv) as process:
+        assert ready(process) == process.pid
+        client.send("orders", {"seconds": 0.5})
+        assert process.stderr.readline() == "begun\n"
+        process.terminate()
+        assert (process.stderr.read(), process.wait()) == ("", 0)
+        assert client.admin.lag("billing").messages == 0
+        with client.pull() as reader:
+            assert [bill.json() for bill in reader.iterate("bills")] == [{"version": 1}]
+
+
+def test_a_worker_that_dies_is_replaced_and_none_outlives_the_supervisor(mq, project: Path) -> None:
+    with running(project, "billing", "-n", mq.namesrv, "--workers", "2") as process:
+        first = {ready(process), ready(process)}
+        os.kill(min(first), signal.SIGKILL)
+        assert len(first | {ready(process)}) == 3
+        process.kill()
+        assert process.stderr.read() == "", "the workers have closed it"
+
+
+def test_reload_survives_a_broken_edit(mq, project: Path) -> None:
+    with (
+        blocking.connect(mq.namesrv) as client,
+        running(project, "billing.py", "-n", mq.namesrv, "--reload") as process,
+    ):
+        ready(process)
+        (project / "billing.py").write_text("def (")
+        assert "trimq: waiting for a file to change\n" in process.stderr
+        (project / "billing.py").write_text(SERVICE.replace('"version": 1', '"version": 22'))
+        ready(process)
+        with client.subscribe("bills", group="accounts") as bills:
+            client.send("orders", {"seconds": 0})
+            with bills.get(timeout=60) as bill:
+                assert bill.json() == {"version": 22}
+        process.terminate()
+        assert process.wait() == 0
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status", "text"),
+    [
+        (["billing"], 1, "no name server answers"),
+        (["billing", "--workers", "2"], 1, "no name server answers"),
+        (["biling:app"], 2, "there is no module 'biling'"),
+        (["billing:ap"], 2, "did you mean billing:app?"),
+    ],
+)
+def test_what_cannot_start_ends_with_a_line(project: Path, arguments: list[str], status: int, text: str) -> None:
+    with running(project, *arguments, "-n", f"127.0.0.1:{free_port()}") as process:
+        lines = process.stderr.readlines()
+        assert process.wait() == status
+    assert 1 <= len(lines) <= 2
+    assert all(text in line for line in lines), lines

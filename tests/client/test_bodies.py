@@ -1,0 +1,104 @@
+"""Objects as bodies, and the typed options of the calls that take them."""
+
+from __future__ import annotations
+
+import inspect
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+import msgspec
+import pydantic
+import pytest
+
+import trimq
+from trimq import Message, blocking
+from trimq.app import HandlerOptions
+from trimq.client.model import MessageFields
+from trimq.client.options import ConnectOptions, PopOptions, ProducerOptions, PushOptions, SendingOptions
+from trimq.errors import BadRequest
+
+
+@dataclass
+class Plain:
+    item: str
+    at: datetime
+
+
+class Struct(msgspec.Struct):
+    item: str
+
+
+class Model(pydantic.BaseModel):
+    order_id: int = pydantic.Field(alias="orderId", gt=0)
+
+
+@pytest.mark.parametrize(
+    ("value", "kind"),
+    [
+        ({"item": "茶"}, dict),
+        (Plain("lamp", datetime(2030, 1, 1, tzinfo=UTC)), Plain),
+        (Struct("lamp"), Struct),
+        (Model(orderId=1), Model),
+        ({"all": [Model(orderId=1)]}, dict[str, list[Model]]),
+        (0, int),
+    ],
+)
+def test_an_object_comes_back_equal(value: object, kind: type) -> None:
+    message = Message.of("t", value, properties={"a": "b"})
+    assert (message.json(kind), message.content_type, message.properties["a"]) == (value, "application/json", "b")
+
+
+@pytest.mark.parametrize("body", [b"\xc3\xa9", "é", bytearray(b"\xc3\xa9"), memoryview(b"\xc3\xa9")])
+def test_bytes_and_text_are_sent_as_they_are(body: object) -> None:
+    message = Message.of("t", body)
+    assert (message.body, message.text, message.properties) == (b"\xc3\xa9", "é", {})
+
+
+@pytest.mark.parametrize("body", [None, object(), {"f": print}, "\ud800", trimq.Tag("paid")], ids=type)
+def test_what_is_no_body_is_refused(body: object) -> None:
+    with pytest.raises(BadRequest, match="the body"):
+        Message.of("t", body)
+
+
+@pytest.mark.parametrize("kind", [Struct, Model, list[Model]])
+@pytest.mark.parametrize("body", [b"", b"\xff", b'{"orderId": 0}', b'[{"orderId": 0}]', b"[" * 100_000], ids=len)
+def test_a_body_that_does_not_fit_is_invalid(body: bytes, kind: type) -> None:
+    with pytest.raises(trimq.InvalidBody):
+        Message.of("t", body).json(kind)
+
+
+def test_a_byte_order_mark_is_skipped() -> None:
+    assert Message.of("t", '\ufeff{"item": "lamp"}').json(Struct) == Struct("lamp")
+
+
+def test_through_a_broker(mq) -> None:
+    def answer(request: blocking.Received) -> None:
+        request.reply([request.json(Struct), request.content_type])
+        requests.stop()
+
+    with blocking.connect(mq.namesrv) as client, client.subscribe("orders", group="billing") as requests:
+        client.send("orders", b"<a/>", content_type="text/xml")
+        with requests.get(timeout=60) as message:
+            assert message.content_type == "text/xml"
+            message.json()
+        with client.admin.dead_letters("billing") as letters:
+            assert [letter.error_type for letter in letters.read()] == ["InvalidBody"]
+        with ThreadPoolExecutor() as threads:
+            threads.submit(requests.run, answer, timeout=60)
+            reply = client.request("orders", Struct("lamp"), timeout=60)
+    assert reply.json() == [{"item": "lamp"}, "application/json"]
+
+
+@pytest.mark.parametrize(
+    ("typed", "sources", "others"),
+    [
+        (MessageFields, [Message], {"topic", "body", "content_type"}),
+        (ConnectOptions, [trimq.connect], {"namesrv"}),
+        (SendingOptions, [ProducerOptions], {"group", "check"}),
+        (HandlerOptions, [PushOptions, PopOptions], {"topic", "group"}),
+    ],
+)
+def test_typed_options_are_those_of_the_calls_they_go_to(typed: type, sources: list, others: set[str]) -> None:
+    accepted = {name for source in sources for name in inspect.signature(source).parameters}
+    assert accepted ^ typed.__annotations__.keys() == others

@@ -1,0 +1,65 @@
+"""Makes `broker`, `namesrv` and `raft` importable where no other package or module has these names.
+
+A wheel installs a copy of this file at its top level, and a `.pth` file calls `install` whenever Python starts; so it
+imports next to nothing. A folder on `sys.path` would not do: it outranks namespace packages and editable installations.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from importlib.machinery import ModuleSpec
+
+NAMES = ("broker", "namesrv", "raft")
+
+
+class ServerFinder:
+    """Asks all other finders first."""
+
+    def __init__(self, home: str) -> None:
+        self._home = home
+
+    def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
+        package, _, module = name.partition(".")
+        if package not in NAMES or module not in ("", "__main__"):
+            return None
+        from importlib.util import spec_from_file_location
+
+        folder = os.path.join(self._home, package)
+        if not module:
+            ours = os.path.join(folder, "__init__.py")
+            return self._users(name) or spec_from_file_location(name, ours, submodule_search_locations=[folder])
+        # `python -m broker` beside a user's `raft`: run this file, which loads the servers under private names.
+        if folder in (path or ()) and any(map(self._users, NAMES)):
+            return spec_from_file_location(name, __file__)
+        return None
+
+    def _users(self, name: str) -> ModuleSpec | None:
+        for finder in sys.meta_path:
+            if isinstance(finder, ServerFinder) or not hasattr(finder, "find_spec"):
+                continue
+            spec = finder.find_spec(name, None)
+            if spec is not None and (spec.loader or any(map(_has_code, spec.submodule_search_locations or ()))):
+                return spec
+        return None
+
+
+def _has_code(folder: str) -> bool:
+    """A broker's data directory called `broker` is no package, though Python would import it as one."""
+    return any(name.endswith((".py", ".pyc", ".so", ".pyd")) for _, _, files in os.walk(folder) for name in files)
+
+
+def install() -> None:
+    if not any(isinstance(finder, ServerFinder) for finder in sys.meta_path):
+        home = os.path.join(os.path.dirname(os.path.abspath(__file__)), "trimq", "_servers")
+        sys.meta_path.insert(0, ServerFinder(home))
+
+
+if __name__ == "__main__":
+    import trimq.servers
+
+    getattr(trimq.servers, str(__package__))()

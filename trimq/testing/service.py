@@ -1,0 +1,110 @@
+"""An `App` that runs in the background of a test; the fixture `mq_app` returns one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, Unpack
+
+import anyio
+
+from trimq import blocking
+from trimq.admin.dead_letters import Buried
+from trimq.app import App, CallNext
+from trimq.blocking.portal import Portal, open_portal
+from trimq.client.model import MessageFields, Receipt, Received
+from trimq.client.pop_consumer import PopConsumer
+from trimq.client.push_consumer import PushConsumer
+from trimq.errors import NoRoute
+from trimq.message.retry import RetryPolicy
+
+__all__ = ["Service", "open_service"]
+
+RETRY_DELAY_S = 0.01
+POLL_S = 0.02
+
+
+class Service:
+    """A running application. Its handlers run under asyncio, in another thread."""
+
+    def __init__(self, app: App, portal: Portal) -> None:
+        self._app = app
+        self._portal = portal
+        self._handled = 0
+
+    @property
+    def mq(self) -> blocking.Client:
+        """The application's client, for calls that do not wait for handlers."""
+        return blocking.Client(self._app.mq, self._portal)
+
+    def send(self, topic: str, body: object, /, *, timeout: float = 30.0, **fields: Unpack[MessageFields]) -> Receipt:
+        """Send a message, and then `drain`."""
+        receipt = self.mq.send(topic, body, timeout=timeout, **fields)
+        self.drain(timeout=timeout)
+        return receipt
+
+    def drain(self, *, timeout: float = 30.0) -> None:
+        """Wait until every message, including retries and handlers' results, is acknowledged or dead-lettered."""
+        try:
+            self._portal.call(self._drain, timeout)
+        except TimeoutError:
+            raise TimeoutError(f"the application still has messages to process after {timeout:g} s") from None
+
+    def messages(self, topic: str, type: Any = Received) -> list[Any]:
+        """All messages of a topic, oldest first; with `type`, their bodies decoded from JSON."""
+        with self.mq.pull() as reader:
+            try:
+                reader.queues(topic)
+            except NoRoute:  # nothing was ever sent to it
+                return []
+            return [each if type is Received else each.json(type) for each in reader.iterate(topic)]
+
+    def dead_letters(self, group: str) -> list[Buried]:
+        """The dead letters of one of the application's consumer groups."""
+        if group not in self._app._groups:
+            raise LookupError(f"the application has no group {group!r}, only {', '.join(self._app._groups)}")
+        with self.mq.admin.dead_letters(group) as letters:
+            return list(letters.read())
+
+    async def _count(self, message: Received, call_next: CallNext) -> object:
+        self._handled += 1
+        return await call_next(message)
+
+    async def _drain(self) -> None:
+        # A handler may send to a group that was just found idle, so two passes in a row must find nothing.
+        idle_at = None
+        while True:
+            handled = self._handled
+            if all([await self._is_idle(consumer) for consumer in self._app._consumers]):
+                if idle_at == self._handled:
+                    return
+                idle_at = handled
+            else:
+                idle_at = None
+                await anyio.sleep(POLL_S)
+
+    async def _is_idle(self, consumer: PopConsumer | PushConsumer) -> bool:
+        mq = self._app.mq
+        if isinstance(consumer, PushConsumer):
+            if consumer._options.broadcast:  # the brokers do not know its offsets
+                async with mq.pull() as reader:
+                    return all([(await reader.bounds(queue))[1] <= at for queue, at in consumer.positions().items()])
+            await consumer.commit()
+        return (await mq.admin.lag(consumer.group)).messages == 0
+
+
+@contextmanager
+def open_service(app: App, namesrv: str) -> Iterator[Service]:
+    """Run `app` against a broker, with its groups' limits of attempts but without their retry delays."""
+    policies = {
+        name: replace(group.retry or RetryPolicy(), delays=[RETRY_DELAY_S]) for name, group in app._groups.items()
+    }
+    with open_portal() as portal:
+        service = Service(app, portal)
+        app._middleware.insert(0, service._count)
+        try:
+            with portal.open(app._open(namesrv, policies), None, None, "open"):
+                yield service
+        finally:
+            app._middleware.remove(service._count)
