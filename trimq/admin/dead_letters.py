@@ -16,7 +16,8 @@ They are sent a few at once, more and more while it goes on; of the last few an 
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+import re
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -67,6 +68,9 @@ AT_ONCE_MAX = 256
 """Letters that are under way at the same time."""
 AT_ONCE_BYTES = 4 << 20
 DAY_MS = 86_400_000
+VARIANTS_MAX = 3
+"""More reasons than this that differ only in numbers or ids count as one."""
+_VARIABLE = re.compile(r"\b[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){2,}\b|[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +101,10 @@ class Buried:
     """The class of that exception."""
     first_failed_at: datetime | None = None
     """None if its earlier attempts were retried in place, by an ordered or a broadcast consumer."""
+
+    def has_reason(self, error_type: str, reason: str) -> bool:
+        """Whether it belongs to the `Reason` with these fields."""
+        return error_type == self.error_type and reason in (self.reason, _pattern(self.reason))
 
 
 Edit = Callable[[Buried], Buried]
@@ -136,6 +144,7 @@ class Reason:
 
     error_type: str
     reason: str
+    """With # for the numbers and ids, if they vary."""
     total: int
     open: int
     first_ms: int
@@ -254,9 +263,7 @@ class DeadLetterAdmin(AdminBase):
 
         def matches(message: Received) -> bool:
             it = letter(message)
-            return (
-                contains in it.body and reason in (None, (it.error_type, it.reason)) and not (only_open and it.redriven)
-            )
+            return contains in it.body and (not reason or it.has_reason(*reason)) and not (only_open and it.redriven)
 
         page = await read_page(self._instance, topic, matches, limit=limit, cursor=cursor)
         return DeadLetterPage([letter(each) for each in page.messages], page.cursor, page.scanned)
@@ -273,7 +280,25 @@ class DeadLetterAdmin(AdminBase):
                 found[key] = replace(known, total=known.total + 1, open=known.open + (not it.redriven), first_ms=at)
             cursor, limit = page.cursor, limit - len(page.letters)
             if not cursor or not limit:
-                return Reasons(sorted(found.values(), key=lambda each: (-each.open, -each.total)), not cursor)
+                return Reasons(sorted(_merged(found.values()), key=lambda each: (-each.open, -each.total)), not cursor)
+
+
+def _pattern(reason: str) -> str:
+    return _VARIABLE.sub("#", reason)
+
+
+def _merged(reasons: Iterable[Reason]) -> Iterator[Reason]:
+    """Error texts often contain an id, which would give every letter its own reason. `reasons` are newest first."""
+    similar: dict[tuple[str, str], list[Reason]] = {}
+    for each in reasons:
+        similar.setdefault((each.error_type, _pattern(each.reason)), []).append(each)
+    for (_, pattern), variants in similar.items():
+        if len(variants) <= VARIANTS_MAX and all(each.reason != pattern for each in variants):
+            yield from variants
+        else:
+            total, still_open = sum(each.total for each in variants), sum(each.open for each in variants)
+            first_ms = min(each.first_ms for each in variants)
+            yield replace(variants[0], reason=pattern, total=total, open=still_open, first_ms=first_ms)
 
 
 async def open_since(session: Session, at: Mapping[str, str], since_ms: int) -> dict[str, int]:

@@ -109,6 +109,11 @@ class MessagePage:
     ends: Mapping[Queue, int]
     """The ends of the queues at the time of the call, for `newer_than`."""
 
+    @property
+    def newest_cursor(self) -> str:
+        """The cursor of the newest page at the time of the call, which later messages do not shift."""
+        return _write_cursor(self.ends)
+
 
 @dataclass(frozen=True, slots=True)
 class PendingTransaction:
@@ -121,6 +126,8 @@ class PendingTransaction:
     begun_ms: int
     checks: int
     checked_ms: int
+    offset: int
+    """Of the half message, in its replica group's topic for those."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -367,7 +374,9 @@ class MessageAdmin(AdminBase):
         """The undecided transactions. Apache's brokers do not list them."""
         lists = await self.session.read_each(partial(transactions_at, self.session))
         oldest = [
-            PendingTransaction(it.msgId, it.topic, it.producerGroup, broker, it.begunMs, it.checks, it.checkedMs)
+            PendingTransaction(
+                it.msgId, it.topic, it.producerGroup, broker, it.begunMs, it.checks, it.checkedMs, it.offset
+            )
             for broker, listed in lists.items()
             for it in listed.oldest
         ]
@@ -489,8 +498,12 @@ async def read_page(
                 found.append(message)
             if anyio.current_time() < deadline:
                 await scans[number].fill(reader, deadline)
-    left = [f"{it.queue.group}:{it.queue.id}@{it.position}" for it in scans if it.buffer or it.stalled]
-    return MessagePage(found, ",".join(left), scanned, ends)
+    left = {it.queue: it.position for it in scans if it.buffer or it.stalled}
+    return MessagePage(found, _write_cursor(left), scanned, ends)
+
+
+def _write_cursor(positions: Mapping[Queue, int]) -> str:
+    return ",".join(f"{queue.group}:{queue.id}@{offset}" for queue, offset in positions.items())
 
 
 def _read_cursor(topic: str, cursor: str) -> dict[Queue, int]:

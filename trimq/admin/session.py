@@ -17,7 +17,7 @@ from typing import TypeVar
 import anyio
 
 from trimq.client.timing import side_by_side
-from trimq.errors import BrokerError, Disconnected, NoRoute, TrimqError, group_is_down
+from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError, group_is_down
 from trimq.remoting.address_page import fetch_addresses, is_page
 from trimq.remoting.client import SCHEMES, RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import TrioNetwork
@@ -216,6 +216,16 @@ class Session:
         ok = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
         response = await self.request(addr, RequestCode.GROUP_STATUS, ok=ok)
         return response.remark if response.code == ResponseCode.NO_PERMISSION else ""
+
+    async def require_full_view(self) -> None:
+        """Raise `Denied` unless the brokers' lists are complete for this account."""
+        for reason in filter(None, (await self.read_each(self.inspect_refusal)).values() if self.logged_in else ()):
+            raise Denied(reason)
+
+    async def accepts_login(self, addr: str) -> bool:
+        """Whether a replica serves this session's account, or anyone if it has none. Needs no leader."""
+        ok, ext = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION), {"after": "~"}  # an empty page
+        return (await self.request(addr, RequestCode.GET_ALL_TOPIC_CONFIG, ext, ok=ok)).code == ResponseCode.SUCCESS
 
     @property
     def namesrvs(self) -> list[str]:
