@@ -33,6 +33,7 @@ PAGES: tuple[tuple[str, dict[str, str]], ...] = (
     ("topic", {"name": "bench"}),
     ("group", {"name": "bench"}),
     ("messages", {"topic": "bench"}),
+    ("history", {"kind": "topic", "name": "bench"}),
 )
 VISIT_S = 120.0
 """After so long a reader connects anew, for the next page."""
@@ -51,7 +52,8 @@ def readers(url: str) -> None:
     async def read(number: int) -> None:
         for what, arguments in itertools.islice(itertools.cycle(PAGES), number, None):
             async with open_websocket_url(f"{url.replace('http', 'ws')}live") as socket:
-                await socket.send_message(json.dumps({"watch": 1, "what": "pulse"}))
+                for watch, header in enumerate(("pulse", "health", "traffic"), 3):
+                    await socket.send_message(json.dumps({"watch": watch, "what": header}))
                 await socket.send_message(json.dumps({"watch": 2, "what": what, "arguments": arguments}))
                 with trio.move_on_after(VISIT_S + number):
                     while True:

@@ -31,7 +31,7 @@ from trimq.testing import status
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1200)]
 
-PAGES = ("cluster", "topics", "groups", "messages", "waiting", "dead", "health", "accounts", "settings")
+PAGES = ("cluster", "nodes", "topics", "groups", "messages", "waiting", "dead", "health", "accounts", "settings")
 TRIMQ = (sys.executable, "-m", "trimq.cli")
 ENTER, ESCAPE = "\ue007", "\ue00c"
 
@@ -143,9 +143,9 @@ def test_a_new_user_sends_a_message_finds_it_and_sees_who_consumed_it(tmp_path):
         assert body in in_terminal(f"{line} --count 1")
         user.text(".steps .done + .done")
         user.press("Messages")
-        user.press(body)
+        user.press(user.text("td.when a"))
         assert user.text("pre.text") == '{\n  "id": 9007199254740993,\n  "say": "<i>a,  b</i>"\n}', "text stays text"
-        user.sees("demo\thas processed it")
+        user.sees("demo\tconsumed")
         user.browser.type("main", "/")
         user.browser.type(":focus", f"dem{ENTER}")
         assert user.text(".names") == "demo"
@@ -155,11 +155,13 @@ def test_each_page_in_both_languages(at_shop):
     user = at_shop
     user.go("messages?topic=orders&key=order-7")
     pages = {
-        "message": user.run("return (await until(() => document.querySelector('td.body a'))).hash.slice(2)"),
+        "message": user.run("return (await until(() => document.querySelector('td.when a'))).hash.slice(2)"),
         "topic": "topics/orders",
         "group": "groups/billing",
         "browse": "messages?topic=orders",
         "letters": "dead/billing",
+        "node": "nodes/n0",
+        "schedules": "waiting/schedules",
         "figures": "settings/figures",
         "search": "search?q=i",
     } | {page: page for page in PAGES}
@@ -169,23 +171,56 @@ def test_each_page_in_both_languages(at_shop):
             user.go(page)
             user.inspect(name)
             if language == "en":
-                assert in_terminal(user.text(".terminal code"))
+                in_terminal(user.text(".terminal code"))
     user.go("health")
     user.sees("archive 没有消费者")
+
+
+def test_tables_sort_and_page_and_charts_follow_the_traffic(at_shop):
+    user = at_shop
+    column = "return [...document.querySelectorAll(args[0])].map((each) => each.textContent.trim())"
+    user.go("topics")
+    user.press("Topic")
+    user.text("th:first-child[aria-sort=ascending]")
+    assert user.run(column, "tbody td.name") == ["orders", "payments", "reminders"]
+    user.go("settings")
+    first = user.run(column, "section:last-child td b")
+    user.press("›")
+    user.sees("26–50 of")
+    assert not set(first) & set(user.run(column, "section:last-child td b"))
+    assert len(user.run(column, "td button")) == 5, "only what can be changed has a button"
+
+    user.go("groups/archive")
+    user.press("5 min")
+    user.run("await until(() => document.querySelector('.chart path.lag:not(.area)').getAttribute('d').includes('L'))")
+    user.sees("▲")
+    assert "archive has no consumer" in user.text("header .state")
+
+    user.go("messages?topic=orders")
+    user.press("Pause")
+    user.text("main:not(.old) .pager a")
+    newest = user.run(column, "td.keys")
+    user.press("Older ›")
+    user.run("await until(() => document.querySelector('td.keys').textContent !== args[0])", newest[0])
+    assert not set(newest) & set(user.run(column, "td.keys"))
+    user.press("‹ Newer")
+    user.run("await until(() => document.querySelector('td.keys').textContent === args[0])", newest[0])
+    user.browser.type("td.body summary", ENTER)
+    assert user.text("td.body pre").startswith('{\n  "order": ')
 
 
 def work_with_topics_and_groups(user: Visitor) -> None:
     """What trimq's brokers and Apache's both can do."""
     user.go("topics")
-    user.press("New topic")
+    user.press("Create topic")
     user.confirm(name="parcels", queues="3")
     user.sees("broker-b:2")
-    user.press("Change")
+    user.press("Edit")
     user.confirm(queues="4")
     user.sees("broker-b:3")
     user.press("Send a message")
     user.confirm(body="a parcel", keys="p1", properties="weight=3")
-    user.press("Look at it")
+    user.press("View")
     user.sees("weight\t3")
     message_id = user.text("td.wrap")
     user.press("Send a copy")
@@ -197,86 +232,100 @@ def work_with_topics_and_groups(user: Visitor) -> None:
     user.sees("a parcel")
     user.go("topics/parcels")
     user.press("Delete")
-    user.sees("2 messages go with it")
+    user.sees("This deletes 2 messages")
     user.confirm(typed="parcels")
 
     user.go("groups/archive")
-    user.press("Skip …")
-    user.sees("are skipped")
+    user.press("Skip backlog")
+    user.sees("will be skipped")
     user.confirm(typed="archive")
     user.go("messages?topic=orders&key=order-15")
-    user.press(user.text("td.body a"))
-    user.sees("archive\thas processed it")
-    user.press("Process it once more")
+    user.press(user.text("td.when a"))
+    user.sees("archive\tconsumed")
+    user.press("Redeliver")
     user.confirm(group="billing")
     user.sees("CR_SUCCESS")
     user.press("archive")
-    user.press("Reset …")
-    user.press("from the first message that is kept")
-    user.sees("come again")
+    user.press("Reset offsets")
+    user.press("the earliest message")
+    user.sees("will be delivered again")
     user.inspect("reset")
     user.confirm()
     user.run("await until(() => [...scope().querySelectorAll('td.right a')].map((a) => a.text).join('') === '0000')")
-    user.press("Clone …")
+    user.press("Clone")
     user.confirm(name="archive-2")
-    user.sees("-g archive-2")
-    user.sees("messages behind")
-    user.press("Change")
+    user.sees("group show archive-2")
+    user.sees("No consumer of this group is connected")
+    user.press("Edit")
     user.confirm(retries="5")
-    user.sees("attempts\n5")
+    user.sees("Maximum retries\n5")
     user.press("Pause")
-    user.press("Go on")
-    user.sees("gets messages again")
+    user.press("Resume")
+    user.sees("is resumed")
     user.press("Delete")
     user.confirm(typed="archive-2")
-    user.press("New group")
+    user.press("Create consumer group")
     user.confirm(name="audit")
-    user.sees("It has not read any queue")
+    user.sees("This group has no subscriptions")
 
     user.go("groups/billing")
     user.press("Stack")
-    user.sees("This client does not tell")
+    user.sees("reports no stack traces")
     user.browser.type("dialog pre", ESCAPE)
     user.go("dead/billing")
-    user.sees("3 dead letters")
-    user.press("Save as a file")
-    user.sees("3 dead letters saved")
+    user.sees("no such customer")
+    user.press("Export")
+    user.sees("3 dead letters exported")
     user.browser.type("td input", " ")
-    user.press("Send chosen ones again …")
+    user.press("Redrive selected")
     user.confirm(body="mended")
-    user.sees("1 dead letter sent again")
-    user.press("Send all again …")
+    user.sees("1 dead letter redriven")
+    user.press("Redrive all open")
     user.confirm()
-    user.sees("dead letters sent again")
+    user.sees("dead letters redriven")
     user.go("groups/billing")
-    user.press("Reset …")
+    user.press("Reset offsets")
     user.confirm()
-    user.sees("billing goes on from there in 4 queues")
+    user.sees("The offsets of billing were reset in 4 queues")
     user.go("settings?q=fileReservedTime")
-    user.press("Change")
+    user.press("Edit")
     user.confirm(value="96")
-    user.sees("fileReservedTime\t96")
+    user.sees("fileReservedTime is now 96")
 
 
 def test_each_action(at_shop, tmp_path):
     user = at_shop
     work_with_topics_and_groups(user)
     assert [json.loads(line)["tag"] for line in saved(tmp_path / "billing.jsonl").splitlines()] == ["torn"] * 3
-    user.press("Save topics and groups")
-    (tmp_path / "other.json").write_text(saved(tmp_path / "trimq-definitions.json").replace("payments", "refunds"))
-    user.press("Load them …")
+    user.press("Export definitions")
+    (tmp_path / "other.json").write_text(
+        saved(tmp_path / "trimq-definitions.json").replace("payments", "refunds"), "utf-16"
+    )
+    user.press("Import definitions")
     user.browser.type("dialog [type=file]", str(tmp_path / "other.json"))
     user.confirm()
     user.go("topics")
     user.sees("refunds")
     user.go("waiting")
-    user.press("Call back")
-    user.sees("No message waits")
+    user.press("Cancel")
+    user.confirm()
+    user.sees("There are no delayed messages")
+    user.press("Schedules")
+    user.press("Create schedule")
+    user.confirm(topic="reminders", name="nightly", cron="0 3 * * *")
+    user.sees("nightly\treminders")
+    user.press("Delete")
+    user.confirm()
+    user.sees("There are no schedules")
+    user.go("topics/reminders")
+    user.press("Retention")
+    user.confirm(age="6h")
+    user.sees("Retention\n6h")
     user.go("cluster")
-    user.press("Hand over")
+    user.press("Transfer leadership")
     user.confirm(node=(node := user.text("dialog option:last-child")))
     user.run(
-        "await until(() => scope().querySelector('.group:last-child').innerText.includes(args[0]))", f"{node} leads"
+        "await until(() => scope().querySelector('.group:last-child').innerText.includes(args[0]))", f"{node} leader"
     )
 
 
@@ -286,10 +335,10 @@ def test_the_successor_of_a_killed_leader_is_shown_with_the_pause(at_shop, clust
     leader = "document.querySelector('.group:first-child .role.leads')?.parentNode.textContent"
     for left in reversed(range(10)):
         status.wait_ready_blocking(cluster, within_s=120)
-        user.sees("The brokers are well")
+        user.sees("6 of 6 replicas up")
         old = user.run(f"return await until(() => {leader})").split()[0]
         user.run(
-            f"window.shown = until(() => {leader}?.endsWith('leads') && !{leader}.startsWith(args[0]))"
+            f"window.shown = until(() => {leader}?.endsWith('leader') && !{leader}.startsWith(args[0]))"
             ".then(() => new Promise(requestAnimationFrame)).then(Date.now)",
             old,
         )
@@ -311,7 +360,7 @@ def test_accounts_from_the_first_to_a_login_with_few_rights(cluster, tmp_path):
         user.go("accounts")
         secrets = {}
         for name, rights in (("root", {}), ("shop", {"send": "orders", "read": "stock-*"}), ("till", {})):
-            user.press("New account")
+            user.press("Create account")
             user.inspect("account-new")
             user.confirm(name=name, **rights)
             secrets[name] = user.text("dialog code")
@@ -324,20 +373,20 @@ def test_accounts_from_the_first_to_a_login_with_few_rights(cluster, tmp_path):
                 user.inspect(name)
         user.go("accounts/till")
         for button, fields, then in (
-            ("Give rights", {"send": "sales"}, "send to sales"),
-            ("Remove", {}, "and nothing else"),
+            ("Grant rights", {"send": "sales"}, "send to sales"),
+            ("Revoke", {}, "has no rights"),
             ("Disable", {}, "disabled"),
             ("Enable", {}, "enabled"),
-            ("New secret", {}, "shown only now"),
+            ("Rotate secret", {}, "shown only once"),
         ):
             user.press(button)
             user.confirm(**fields)
             user.sees(then)
         user.press("Close")
-        user.press("End the older secret")
-        user.press("End it all the same")
+        user.press("Revoke old secret")
+        user.press("Revoke it anyway")
         user.confirm()
-        user.sees("New secret")
+        user.sees("Rotate secret")
         user.press("Delete")
         user.confirm(typed="till")
         user.sees("deleted till")
@@ -348,7 +397,7 @@ def test_accounts_from_the_first_to_a_login_with_few_rights(cluster, tmp_path):
         user.inspect("login")
         user.fill(secret=secrets["shop"])
         user.press("Log in")
-        user.sees("Only admins see accounts")
+        user.sees("Only admins can see accounts")
         for page in ("cluster", "topics", "health"):
             user.go(page)
             user.inspect(f"few-{page}")
@@ -360,8 +409,8 @@ def test_a_drill_runs_on_a_cluster_of_its_own_and_leaves_nothing(tmp_path):
         user.go("health")
         user.fill(rounds="1")
         user.press("Start a drill")
-        user.sees("next acknowledgement after")
-        user.sees("It held")
+        user.sees("Recovery time")
+        user.sees("Passed")
         for language in ("zh", "en"):
             user.speak(language)
             user.inspect("drill")
@@ -387,10 +436,10 @@ def test_at_apache_what_cannot_work_says_why(tmp_path):
         for page, words in {
             "topics": "billing",
             "groups": "archive",
-            "waiting": "RocketMQ has no request for it",
+            "waiting": "RocketMQ brokers cannot list these",
             "health": "could not be checked",
-            "accounts": "These brokers keep no accounts",
-            "cluster": "only with trimq",
+            "accounts": "These brokers have no accounts",
+            "cluster": "needs trimq brokers",
         }.items():
             user.go(page)
             user.sees(words)

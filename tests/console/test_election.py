@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trimq.console.sampler import Timeline, spans
+from trimq.console.timeline import Timeline, spans
 from trimq.wire.body.group import ReplicaStatus, RoleChangeRow
 
 

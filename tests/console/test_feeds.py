@@ -80,4 +80,4 @@ async def test_a_reading_that_hangs_is_given_up(nursery, autojump_clock):
     got = []
     Feeds({"a": Feed(read, 1.0)}, nursery).watch("a", {}, got.append)
     await trio.sleep(20)
-    assert "no answer within" in msgspec.json.decode(got[0])["error"]
+    assert "no response within" in msgspec.json.decode(got[0])["error"]

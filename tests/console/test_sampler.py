@@ -6,7 +6,6 @@ import pytest
 import trio
 
 from trimq.console import sampler
-from trimq.console.session import AdminSession
 from trimq.sim import run_simulation
 
 
@@ -15,8 +14,8 @@ def test_a_successor_is_known_soon_after_its_election(fault, page, within_s):
     """A broken connection is news on any page. A frozen leader, whose last word was that it leads, is not believed."""
 
     async def scenario(sim):
-        async with sim.client() as client, client.pull() as reader, trio.open_nursery() as nursery:
-            watching = sampler.Sampler(AdminSession(client, reader))
+        async with sim.client() as client, trio.open_nursery() as nursery:
+            watching = sampler.Sampler(client)
             watching.looks = lambda: page
             nursery.start_soon(watching.run)
             await trio.sleep(4)

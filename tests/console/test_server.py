@@ -19,6 +19,7 @@ from trimq.cli import main
 from trimq.console import server
 from trimq.console.server import serve_console
 from trimq.standalone import BrokerThread
+from trimq.version import full_version
 
 pytestmark = pytest.mark.trio
 
@@ -173,7 +174,7 @@ async def test_a_message_is_sent_found_and_traced(broker):
     async with console(broker.namesrv) as port, open_page(port) as page:
         sent = (await page.do("send", topic="parcels", body="<b>42</b>", keys="k1 k2", tag="new"))["done"]
         listed = await page.watch("messages", lambda data: data and data["rows"], topic="parcels")
-        assert [(each["preview"], each["keys"]) for each in listed["rows"]] == [("<b>42</b>", ["k1", "k2"])]
+        assert [(each["body"], each["keys"]) for each in listed["rows"]] == [("<b>42</b>", ["k1", "k2"])]
         place = {"topic": "parcels", "queue": sent["queue"], "offset": str(sent["offset"])}
         message = await page.watch("message", **place)
         assert (message["body"], message["id"], message["tracks"]) == ("<b>42</b>", sent["id"], [])
@@ -194,31 +195,33 @@ async def test_a_group_is_looked_at_reset_and_paused(broker):
                     taken += 1
                 if taken == 6:
                     break
-        group = await page.watch("group", lambda data: data and data["queues"] and not data["behind"], name="press")
+        group = await page.watch("group", lambda data: data and data["queues"] and not data["lag"], name="press")
         assert sum(each["at"] for each in group["queues"]) == 6
         would = (await page.do("preview_reset", group="press", topic="parts", to="first"))["done"]
         assert (would["again"], would["skipped"]) == (6, 0)
         assert (await page.do("reset", group="press", topic="parts", to="first"))["done"]["queues"]
-        late = await page.watch("groups", lambda data: data and data["rows"][0]["behind"] == 6, q="press")
+        late = await page.watch("groups", lambda data: data and data["rows"][0]["lag"] == 6, q="press")
         assert late["rows"][0]["members"] == 0
         assert (await page.do("preview_reset", group="press", topic="parts", to="last"))["done"]["skipped"] == 6
         await page.do("enable", group="press", on="no")
         assert not (await page.watch("group", name="press"))["settings"]["enabled"]
         topic = await page.watch("topic", name="parts")
-        assert [(each["group"], each["behind"]) for each in topic["readers"]] == [("press", 6)]
+        assert [(each["group"], each["lag"]) for each in topic["readers"]] == [("press", 6)]
         assert (await page.do("preview_delete_topic", name="parts"))["done"] == {"messages": 6, "readers": ["press"]}
         assert "error" not in await page.do("delete_topic", name="parts")
         assert "error" not in await page.do("delete_group", group="press")
 
 
-async def test_what_waits_is_called_back(broker):
+async def test_a_delayed_message_is_cancelled(broker):
     async with console(broker.namesrv) as port, open_page(port) as page:
         sent = (await page.do("send", topic="letters", body="later", delay="3600"))["done"]
         waiting = await page.watch("waiting", lambda data: data and data["rows"], topic="letters")
         assert [each["id"] for each in waiting["rows"]] == [sent["id"]]
-        assert waiting["transactions"]["open"] == 0
+        assert (await page.watch("waiting", kind="transactions"))["open"] == 0
         assert "done" in await page.do("cancel_timer", topic="letters", id=sent["id"])
-        assert "does not wait any more" in (await page.do("cancel_timer", topic="letters", id=sent["id"]))["error"]
+        assert (
+            "already delivered or cancelled" in (await page.do("cancel_timer", topic="letters", id=sent["id"]))["error"]
+        )
 
 
 async def test_dead_letters_are_sent_again(broker):
@@ -229,25 +232,104 @@ async def test_dead_letters_are_sent_again(broker):
                 async with message:
                     raise trimq.DeadLetter("torn")
                 break
-            data = await page.watch("dead", lambda data: data and data["total"], group="desk")
-            (letter,) = data["letters"]["rows"]
-            assert (letter["of"], letter["preview"]) == ("bills", "spoilt")
+            data = await page.watch("dead", lambda data: data and data["totals"]["open"], group="desk")
+            (letter,) = data["rows"]
+            assert (letter["of"], letter["body"]) == ("bills", "spoilt")
             assert (letter["reason"], letter["error"], letter["attempts"]) == ("torn", "DeadLetter", 1)
             shown = await page.watch("message", lambda data: data and data["tracks"], topic="bills", id=letter["id"])
             assert shown["tracks"] == [{"group": "desk", "kind": "DEAD_LETTER", "detail": "torn"}]
             (row,) = (await page.watch("dead", lambda data: data and data["rows"]))["rows"]
-            assert (row["group"], row["letters"], row["day"]) == ("desk", 1, 1)
+            assert (row["name"], row["letters"], row["open"]) == ("desk", 1, 1)
             (line,) = (await page.do("export_letters", group="desk"))["done"]["lines"]
             assert json.loads(line)["body"] == "spoilt"
             place = f"{letter['queue']}@{letter['offset']}"
             done = (await page.do("redrive", group="desk", letters=place, body="mended"))["done"]
-            assert (done["sent"], done["failed"], data["redriven"]) == (1, 0, 0)
-            after = await page.watch("dead", lambda data: data and data.get("redriven") == 1, group="desk")
-            assert (letter["redriven"], after["letters"]["rows"][0]["redriven"]) == (False, True)
+            assert (done["sent"], done["failed"], data["totals"]["open"]) == (1, 0, 1)
+            after = await page.watch(
+                "dead", lambda data: data and data["totals"] == {"letters": 1, "open": 0}, group="desk"
+            )
+            assert (letter["redriven"], after["rows"][0]["redriven"]) == (False, True)
             async for message in bills:
                 async with message:
                     assert message.body == b"mended"
                 break
+
+
+async def test_dead_letters_are_grouped_and_redriven_by_reason(broker):
+    reasons = [f"no customer {number}" for number in range(30)] + ["status 503", "status 503", "status 404"]
+    async with trimq.connect(broker.namesrv) as mq, console(broker.namesrv) as port, open_page(port) as page:
+        for reason in reasons:
+            await mq.send("invoices", reason)
+        async with mq.subscribe("invoices", group="ledger", start=trimq.Start.FIRST) as invoices:
+            for _ in reasons:
+                async with await anext(aiter(invoices)) as message:
+                    raise trimq.DeadLetter(message.body.decode())
+        data = await page.watch("dead", lambda data: data and data["totals"]["open"] == 33, group="ledger")
+        grouped = [(each["reason"], each["open"]) for each in data["reasons"]]
+        assert grouped == [("no customer #", 30), ("status 503", 2), ("status 404", 1)]
+        customers = data["reasons"][0]["id"]
+        first = await page.watch("dead", group="ledger", reason=customers)
+        second = await page.watch("dead", group="ledger", reason=customers, cursor=first["next"])
+        assert sorted(each["body"] for each in first["rows"] + second["rows"]) == sorted(reasons[:30])
+        assert (await page.do("redrive", group="ledger", reason=customers))["done"]["sent"] == 30
+        assert (await page.do("redrive", group="ledger", reason=customers))["done"]["sent"] == 0
+        left = await page.watch("dead", group="ledger", open="yes")
+        assert (left["totals"], len(left["rows"])) == ({"letters": 33, "open": 3}, 3)
+        assert (await page.watch("group", name="ledger"))["dead"] == {"letters": 33, "open": 3}
+        assert "incomplete" in (await page.do("redrive", group="ledger", reason="["))["error"]
+
+
+async def test_topics_are_sorted_and_paged_and_the_totals_cover_all_pages(broker):
+    async with trimq.connect(broker.namesrv) as mq, console(broker.namesrv) as port, open_page(port) as page:
+        for number in range(30):
+            await mq.admin.create_topic(f"shelf-{number:02}", queues=1)
+        for name in ("shelf-29", "shelf-29", "shelf-07"):
+            await page.do("send", topic=name, body="x")
+        first, last = await page.watch("topics", q="SHELF"), await page.watch("topics", q="shelf", page="9")
+        assert [each["name"] for each in first["rows"][:3]] == ["shelf-29", "shelf-07", "shelf-00"]
+        assert (first["total"], len(first["rows"]), last["page"], len(last["rows"])) == (30, 25, 2, 5)
+        assert (last["totals"]["messages"], last["totals"]["queues"]) == (3, 30)
+        for column in ("name", "messages", "produced", "consumed", "lag", "readers", "queues", "retention"):
+            assert (await page.watch("topics", q="shelf", sort=f"-{column}"))["sort"] == f"-{column}"
+        assert (await page.watch("topics", q="shelf", sort="-name"))["rows"][1]["name"] == "shelf-28"
+        await page.do("create_group", name="shelvers")
+        for column in ("name", "lag", "trend", "age", "consumed", "members", "retries", "topics"):
+            assert (await page.watch("groups", q="shelvers", sort=column))["rows"][0]["members"] == 0
+
+
+async def test_every_message_is_reached_by_paging_in_either_direction(broker):
+    async with trimq.connect(broker.namesrv) as mq, console(broker.namesrv) as port, open_page(port) as page:
+        for number in range(120):
+            await mq.send("scrolls", str(number))
+        newest = await page.watch("messages", topic="scrolls")
+        for order in ("", "oldest"):
+            bodies, cursor = [], ""
+            while cursor or not bodies:
+                shown = await page.watch("messages", topic="scrolls", order=order, cursor=cursor)
+                bodies, cursor = bodies + [int(each["body"]) for each in shown["rows"]], shown["next"]
+            assert sorted(bodies) == list(range(120))
+            assert (0 if order else 119) in bodies[:50]
+        await mq.send("scrolls", "later")
+        assert (await page.watch("messages", topic="scrolls", cursor=newest["pin"]))["rows"] == newest["rows"]
+
+
+async def test_retention_and_schedules_of_a_topic(broker):
+    async with console(broker.namesrv) as port, open_page(port) as page:
+        await page.do("create_topic", name="ticks", queues="2")
+        assert "already exists" in (await page.do("create_topic", name="ticks"))["error"]
+        assert "soon" in (await page.do("set_retention", name="ticks", age="soon"))["error"]
+        await page.do("set_retention", name="ticks", age="6h", size="5MiB")
+        await page.do("update_topic", name="ticks", queues="3")
+        await page.do("set_retention", name="ticks", age="6h")
+        assert "error" in await page.do("create_schedule", topic="ticks", name="bad", cron="daily at three")
+        await page.do("create_schedule", topic="ticks", name="nightly", cron="0 3 * * *", body="tick")
+        topic = await page.watch("topic", name="ticks")
+        assert topic["retention"] == {"age": "6h", "size": "", "compacted": False}
+        assert (len(topic["queues"]), topic["schedules"], topic["kept"]) == (3, 1, 72 * 3_600_000)
+        (row,) = (await page.watch("waiting", kind="schedules", topic="ticks"))["rows"]
+        assert (row["name"], row["cron"], row["zone"]) == ("nightly", "0 3 * * *", "UTC")
+        assert "done" in await page.do("delete_schedule", topic="ticks", name="nightly")
+        assert "no schedule" in (await page.do("delete_schedule", topic="ticks", name="nightly"))["error"]
 
 
 async def test_the_cluster_its_health_and_its_settings(broker):
@@ -255,6 +337,7 @@ async def test_the_cluster_its_health_and_its_settings(broker):
         cluster = await page.watch("cluster", lambda data: data["groups"] and data["groups"][0]["leader"])
         (replica,) = cluster["groups"][0]["replicas"]
         assert (replica["role"], replica["alive"], replica["lane"][-1][2]) == ("leader", True, "leads")
+        assert (replica["version"], replica["commit"]) == full_version().partition("+")[::2]
         assert isinstance((await page.watch("health"))["findings"], list)
         settings = dict((await page.watch("settings"))["keys"])
         assert settings["brokerName"] == [cluster["groups"][0]["name"]]
@@ -309,6 +392,11 @@ async def test_where_accounts_exist_everybody_logs_in_and_does_what_the_account_
         token = (await page.hear(lambda declared: declared.get("id") == number))["done"]
         assert "done" in await page.do("send", topic="orders", body="x")
         assert "error" in await page.do("delete_topic", name="orders")
+        own = await page.watch("topics", lambda data: data and data["rows"])
+        assert ([(each["name"], each["messages"]) for each in own["rows"]], bool(own["silent"])) == (
+            [("orders", 1)],
+            True,
+        )
         async with open_page(port) as again:
             await again.say(token="made up")
             assert (await again.do("send", topic="orders", body="x"))["error"] == "log in first"
@@ -327,7 +415,7 @@ async def test_accounts_are_managed_by_admins_only(guarded):
         await admin.log_in("ops", secrets["ops"])
         secret = (await admin.do("add_account", name="till", send="sales"))["done"]["secret"]
         shown = await admin.watch("accounts")
-        assert shown["rows"][-1]["rights"] == [["Topic:sales", ["Pub"], "Allow", [], "Custom"]]
+        assert shown["rows"][-1]["rights"] == [["Topic:sales", ["Pub"], True, [], False]]
         assert shown["audit"][0]["account"] == "ops"
         assert secret not in json.dumps(shown)
         await till.log_in("till", secret)

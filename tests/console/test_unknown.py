@@ -14,13 +14,10 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from tests.broker.support import LoopClock
 from tests.cli.site import NO_LOGIN, Site, login, open_site
-from trimq.console.actions import Actions, Drills
-from trimq.console.feeds import READ_S, News, outcome
-from trimq.console.sampler import Sampler
-from trimq.console.server import _kinds
-from trimq.console.session import AdminSession
+from trimq.console.dashboard import Dashboard
+from trimq.console.drills import Drills
+from trimq.console.feeds import READ_S, outcome
 
 pytestmark = pytest.mark.trio
 
@@ -35,6 +32,10 @@ PAGES: list[tuple[str, dict[str, str]]] = [
     ("message", PLACE),
     ("message", {"id": "0" * 32}),
     ("waiting", {}),
+    ("waiting", {"kind": "schedules"}),
+    ("waiting", {"kind": "transactions"}),
+    ("traffic", {}),
+    ("history", {"kind": "topic", "name": "T"}),
     ("dead", {}),
     ("dead", {"group": "g"}),
     ("dead", {"group": "unused"}),
@@ -58,6 +59,8 @@ ACTIONS: dict[str, dict[str, str]] = {
     "clone": {"group": "g", "name": "h"},
     "create_group": {"name": "h"},
     "create_topic": {"name": "N"},
+    "update_topic": {"name": "T", "perm": "6"},
+    "set_retention": {"name": "T", "age": "2d"},
     "transfer": {"group": "broker-a"},
     "cancel_timer": {"topic": "T", "id": "0" * 32},
     "consume": {**PLACE, "group": "g", "client": "member"},
@@ -73,18 +76,21 @@ ACTIONS: dict[str, dict[str, str]] = {
     "delete_group": {"group": "g"},
     "delete_topic": {"name": "T"},
 }
-ANY_GROUP: dict[str, dict[str, str]] = {"send": {"topic": "T", "body": "x"}, "drill": {}, "stop_drill": {}}
+ANY_GROUP: dict[str, dict[str, str]] = {
+    "send": {"topic": "T", "body": "x"},
+    "drill": {},
+    "stop_drill": {},
+    "create_schedule": {"topic": "T", "name": "s", "cron": "0 3 * * *"},
+    "delete_schedule": {"topic": "T", "name": "s"},
+}
 """Actions that need rights, but not every replica group."""
 
 
 class Console:
     """The feeds and actions of one account, as JSON."""
 
-    def __init__(self, session: AdminSession, nursery: trio.Nursery) -> None:
-        sampler, drills = Sampler(session), Drills(nursery)
-        nursery.start_soon(sampler.run)
-        self.feeds = _kinds(session, sampler, drills, News())
-        self.actions = Actions(session, drills).table()
+    def __init__(self, dashboard: Dashboard) -> None:
+        self.feeds, self.actions = dashboard.kinds, dashboard.actions
         assert set(self.feeds) == {*dict(PAGES), *VERDICTS, *LOCAL}
         assert set(self.actions) == {*ACTIONS, *ANY_GROUP}
 
@@ -107,16 +113,12 @@ class Console:
 
 
 @asynccontextmanager
-async def open_console(
-    site: Site, who: Mapping[str, str | None], monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[Console]:
-    monkeypatch.setattr("trimq.console.server.SystemClock", LoopClock)
+async def open_console(site: Site, who: Mapping[str, str | None]) -> AsyncIterator[Console]:
     async with (
         site.connect(who, default_timeout=5.0) as client,
-        client.pull() as reader,
         trio.open_nursery() as nursery,
     ):
-        console = Console(AdminSession(client, reader), nursery)
+        console = Console(Dashboard(client, Drills(nursery), nursery))
         await trio.sleep(2)
         yield console
         nursery.cancel_scope.cancel()
@@ -125,7 +127,7 @@ async def open_console(
 async def test_an_admin_sees_complete_pages(monkeypatch: pytest.MonkeyPatch, autojump_clock: MockClock) -> None:
     async with open_site(monkeypatch, autojump_clock) as site:
         await site.add_accounts()
-        async with open_console(site, login("root"), monkeypatch) as console:
+        async with open_console(site, login("root")) as console:
             assert await console.complete_pages() == [page for page in PAGES if "id" not in page[1]]
             assert set(ACTIONS) - set(await console.successes(ACTIONS)) == {"cancel_timer", "consume", "stack"}
 
@@ -138,7 +140,7 @@ async def test_nothing_succeeds_when_it_is_refused(
 ) -> None:
     async with open_site(monkeypatch, autojump_clock) as site:
         await site.add_accounts()
-        async with open_console(site, who, monkeypatch) as console:
+        async with open_console(site, who) as console:
             assert await console.complete_pages() == []
             assert {each["state"] for each in (await console.read("health", {}))["data"]["findings"]} == {"unknown"}
             for name in ("cluster", "pulse"):
@@ -154,13 +156,13 @@ async def test_a_partial_result_is_marked(
     async with open_site(monkeypatch, autojump_clock) as site:
         await site.add_accounts()
         await outage(site)
-        async with open_console(site, login("root"), monkeypatch) as console:
+        async with open_console(site, login("root")) as console:
             served_by_followers = [page for page in PAGES if page[0] in ("settings", "search") or "key" in page[1]] * (
                 outage is Site.lose_majority
             )
             assert await console.complete_pages() == served_by_followers
             groups = (await console.read("groups", {}))["data"]
-            assert ([row["behind"] for row in groups["rows"]], list(groups["silent"])) == ([1], ["broker-a"])
+            assert ([row["lag"] for row in groups["rows"]], list(groups["silent"])) == ([1], ["broker-a"])
             assert "unhealthy" in {each["state"] for each in (await console.read("health", {}))["data"]["findings"]}
             leaders = {
                 group["name"]: group["leader"] for group in (await console.read("cluster", {}))["data"]["groups"]

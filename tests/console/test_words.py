@@ -1,4 +1,4 @@
-"""Every text of the console has its Chinese, with the same names to fill in."""
+"""The texts of the console: each has its Chinese, each setting is explained, and each command line parses."""
 
 from __future__ import annotations
 
@@ -9,8 +9,13 @@ import re
 from itertools import product
 from pathlib import Path
 
+import click
+import pytest
+
 import trimq.console
+from tests.console import settings
 from trimq.admin import doctor
+from trimq.cli import main
 
 STATIC = Path(trimq.console.__file__).parent / "static"
 TEXT = r"'((?:[^'\\]|\\.)*)'"
@@ -63,6 +68,30 @@ def test_each_sentence_of_the_doctor_is_there_in_chinese() -> None:
     assert [text for text in declared if not re.fullmatch(f"{known}|trimq [^,:]*", text)] == [], (
         "add to findings.zh.json"
     )
+
+
+def test_each_setting_is_explained_in_both_languages() -> None:
+    shipped = json.loads(settings.FILE.read_text(encoding="utf-8"))
+    assert shipped == settings.reference(), "run python -m tests.console.settings"
+    assert [key for key, entry in shipped.items() if not entry["zh"]] == [], "add to settings.json"
+
+
+COMMANDS = sorted(
+    {line for path in STATIC.glob("*.js") for line in re.findall(rf"shell\({TEXT}", path.read_text("utf-8"))}
+)
+
+
+@pytest.mark.parametrize("template", COMMANDS)
+def test_each_command_line_parses(template: str) -> None:
+    assert len(COMMANDS) > 25
+    words = [*re.sub(r"\{\w+\}", "x", template.replace("{to}", "2026-01-02T03:04:05Z")).split(), "-n", "127.0.0.1:1"]
+    command: click.Command = main
+    context = click.Context(main)
+    while isinstance(command, click.Group):
+        _, found, words = command.resolve_command(context, words)
+        assert found is not None
+        command = found
+    command.make_context(command.name, words, parent=context).close()
 
 
 def test_texts_of_users_never_become_markup() -> None:

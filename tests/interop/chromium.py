@@ -111,6 +111,7 @@ def open_browser(directory: Path, port: int) -> Iterator[Browser]:
     try:
         _wait(port)
         arguments = ["--headless=new", "--disable-gpu", "--no-first-run", f"--user-data-dir={directory / 'profile'}"]
+        arguments += [f"--disable-{each}" for each in ("background-networking", "component-update", "sync", "quic")]
         if os.geteuid() == 0:
             arguments.append("--no-sandbox")  # it refuses to run as root otherwise
         browser = Browser(f"http://127.0.0.1:{port}", [*arguments, "--window-size=900,700"])

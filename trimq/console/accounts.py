@@ -1,138 +1,102 @@
-"""The page of accounts and its actions: what `trimq account` does. The brokers decide who may."""
+"""The page and actions for accounts. The brokers decide who may use them."""
 
 from __future__ import annotations
 
 from bisect import insort
-from typing import Any
+from collections.abc import Awaitable
 
-from trimq.admin.accounts import change_rights, new_secret, rights_of
-from trimq.console.feeds import Arguments
-from trimq.console.pages import ROWS_MAX, needed
-from trimq.console.session import AdminSession
-from trimq.errors import BadRequest, BrokerError, Denied, TrimqError
-from trimq.wire.body.account import AclInfo, AuditLine, UserInfo
-from trimq.wire.body.base import decode_body
-from trimq.wire.codes import RequestCode
+from trimq.admin.accounts import new_secret, rights_of
+from trimq.admin.api import Admin
+from trimq.admin.session import ChangeFailed, note_gap, optional
+from trimq.console.arguments import Arguments, Row, needed
+from trimq.errors import BrokerError, Denied
 
 __all__ = ["AccountPages"]
 
+AUDIT_MAX = 500
 TOGETHER_MS = 2_000
+"""The same change in several replica groups within this time is one row of the audit log."""
 
 
 class AccountPages:
-    """Each replica group keeps its own: a change goes to all of them."""
+    def __init__(self, admin: Admin) -> None:
+        self._admin = admin
 
-    ACTIONS = ("add_account", "grant", "revoke", "enable_account", "rotate", "finish_rotation", "remove_account")
-
-    def __init__(self, session: AdminSession) -> None:
-        self._session = session
-
-    async def page(self, _: Arguments) -> object:
-        """All accounts with their rights, and who changed what lately; `unable`: why brokers do not tell."""
+    async def accounts(self, _: Arguments) -> Row:
+        """All accounts and the audit log; `unable` says why the brokers do not provide them."""
         try:
-            users = await self._session.everywhere(RequestCode.AUTH_LIST_USER)
-            acls = await self._session.everywhere(RequestCode.AUTH_LIST_ACL)
+            accounts = await self._admin.accounts()
         except (Denied, BrokerError) as error:
+            note_gap("accounts", error)
             return {"unable": error.message, "denied": isinstance(error, Denied)}
-        rights: dict[str | None, set[tuple[object, ...]]] = {}
-        for response in acls.responses.values():
-            for acl in decode_body(response.body or b"[]", list[AclInfo]):
-                rights.setdefault(acl.subject, set()).update(
-                    (it.resource, tuple(it.actions or ()), it.decision, tuple(it.sourceIps or ()), policy.policyType)
-                    for policy in acl.policies or ()
-                    for it in policy.entries or ()
-                )
-        rows: dict[str, dict[str, Any]] = {}
-        for group, response in users.responses.items():
-            for user in decode_body(response.body or b"[]", list[UserInfo]):
-                row = {
-                    "name": user.username,
-                    "admin": user.userType == "Super",
-                    "enabled": user.userStatus != "disable",
-                    "secrets": [each.sinceMs for each in user.secrets] if isinstance(user.secrets, list) else [],
-                    "rights": sorted(rights.get(f"User:{user.username}", ()), key=str),
-                    "lacking": sorted(users.responses),
-                }
-                rows.setdefault(user.username or "", row)["lacking"].remove(group)
-        return {"rows": [rows[name] for name in sorted(rows)], "audit": await self._audit(), "silent": users.silent}
-
-    async def _audit(self) -> list[dict[str, Any]]:
-        """The newest first; a change that went to several groups is one row."""
-        try:
-            responses = await self._session.everywhere(RequestCode.LIST_AUDIT)
-        except TrimqError:
-            return []  # Apache's brokers keep none
-        lines = [
-            (it, group) for group, each in responses.responses.items() for it in decode_body(each.body, list[AuditLine])
+        rows = [
+            {
+                "name": each.name,
+                "admin": each.admin,
+                "enabled": each.enabled,
+                "secrets": [secret.since_ms for secret in each.secrets],
+                "rights": [(it.resource, it.actions, it.allow, it.sources, it.default) for it in each.rules],
+                "lacking": each.missing,
+            }
+            for each in accounts
         ]
-        rows: list[dict[str, Any]] = []
-        for line, group in sorted(lines, key=lambda each: -each[0].atMs):
-            row = {"account": line.account, "address": line.address.rpartition(":")[0], "what": line.what}
-            recent = [each for each in rows if each["at"] < line.atMs + TOGETHER_MS]
-            if same := next((it for it in recent if row.items() <= it.items() and group not in it["groups"]), None):
-                insort(same["groups"], group)
-            elif len(rows) < ROWS_MAX:
-                rows.append({**row, "at": line.atMs, "groups": [group]})
+        return {"rows": rows, "audit": await self._audit()}
+
+    async def _audit(self) -> list[Row]:
+        rows: list[Row] = []
+        with optional("the audit log"):
+            for entry in await self._admin.audit():
+                row = {"account": entry.account, "address": entry.address.rpartition(":")[0], "what": entry.what}
+                recent = [
+                    it for it in rows if it["at"] < entry.at_ms + TOGETHER_MS and entry.broker not in it["groups"]
+                ]
+                if same := next((each for each in recent if row.items() <= each.items()), None):
+                    insort(same["groups"], entry.broker)
+                elif len(rows) < AUDIT_MAX:
+                    rows.append({**row, "at": entry.at_ms, "groups": [entry.broker]})
         return rows
 
-    async def add_account(self, arguments: Arguments) -> object:
-        """Its secret is told also when only some groups took it: nobody could log in there otherwise."""
-        name, secret = needed(arguments, "name"), new_secret()
-        user = UserInfo(username=name, password=secret, userType="Super" if arguments.get("admin") else "Normal")
-        failed = await self._apply(RequestCode.AUTH_CREATE_USER, user)
+    async def add_account(self, arguments: Arguments) -> Row:
+        name, secret, admin = needed(arguments, "name"), new_secret(), bool(arguments.get("admin"))
         if arguments.get("read") and not arguments.get("use"):
             arguments = {**arguments, "use": f"{name} {name}-*"}
-        if _rights(arguments):
-            try:
-                await self.grant(arguments)
-            except TrimqError as error:
-                failed.append(str(error))
-        return {"secret": secret, "failed": failed}
+        change = self._admin.create_account(name, rights=_rights(arguments), admin=admin, secret=secret, log_in=False)
+        return await _with_secret(secret, change)
 
     async def grant(self, arguments: Arguments) -> None:
-        """`send`, `read`, `use`: names, separated by spaces; `look`."""
-        if not (rights := _rights(arguments)):
-            raise BadRequest("no right is named", advice="name a topic or a group")
-        for group in await self._session.groups():
-            await change_rights(self._session, group, needed(arguments, "name"), rights)
+        await self._admin.grant(needed(arguments, "name"), _rights(arguments))
 
     async def revoke(self, arguments: Arguments) -> None:
         """Delete an account's rule for one resource."""
-        ext = {
-            "subject": f"User:{needed(arguments, 'name')}",
-            "resource": needed(arguments, "resource"),
-            "policyType": arguments.get("policy", "Custom"),
-        }
-        for group in await self._session.groups():
-            await self._session.request(group, RequestCode.AUTH_DELETE_ACL, ext)
+        name, resource = needed(arguments, "name"), needed(arguments, "resource")
+        await self._admin.delete_rule(name, resource, default=arguments.get("policy") == "Default")
 
-    async def enable_account(self, arguments: Arguments) -> object:
-        """Let an account in, or refuse it."""
-        status = "enable" if arguments.get("on") == "yes" else "disable"
-        user = UserInfo(username=needed(arguments, "name"), userStatus=status)
-        return {"failed": await self._apply(RequestCode.AUTH_UPDATE_USER, user)}
+    async def enable_account(self, arguments: Arguments) -> None:
+        await self._admin.enable_account(needed(arguments, "name"), arguments.get("on") == "yes")
 
-    async def rotate(self, arguments: Arguments) -> object:
-        """A second secret; the older one stays valid."""
-        user = UserInfo(username=needed(arguments, "name"), password=new_secret(), rotate=True)
-        return {"secret": user.password, "failed": await self._apply(RequestCode.AUTH_UPDATE_USER, user)}
+    async def rotate(self, arguments: Arguments) -> Row:
+        secret = new_secret()
+        return await _with_secret(secret, self._admin.rotate_secret(needed(arguments, "name"), secret))
 
-    async def finish_rotation(self, arguments: Arguments) -> object:
-        """End the older secret; with `force` also when it was used lately."""
-        user = UserInfo(username=needed(arguments, "name"), finish=True, force=bool(arguments.get("force")))
-        return {"failed": await self._apply(RequestCode.AUTH_UPDATE_USER, user)}
+    async def finish_rotation(self, arguments: Arguments) -> None:
+        await self._admin.finish_rotation(needed(arguments, "name"), force=bool(arguments.get("force")))
 
-    async def remove_account(self, arguments: Arguments) -> object:
-        """Delete an account with its rights."""
-        return {"failed": await self._apply(RequestCode.AUTH_DELETE_USER, UserInfo(username=needed(arguments, "name")))}
+    async def remove_account(self, arguments: Arguments) -> None:
+        await self._admin.delete_account(needed(arguments, "name"))
 
-    async def _apply(self, code: int, user: UserInfo) -> list[str]:
-        """What the groups say that did not take it. Raises `TrimqError` when none did."""
-        ext = {"username": user.username or ""}
-        responses = await self._session.at_each(lambda group: self._session.request(group, code, ext, user.to_json()))
-        return [f"{group}: {why}" for group, why in sorted(responses.silent.items())]
+
+async def _with_secret(secret: str, change: Awaitable[object]) -> Row:
+    """The secret is shown even if only some replica groups took it, since nobody could log in there otherwise."""
+    try:
+        await change
+    except ChangeFailed as failure:
+        if all(each.error for each in failure.outcomes):
+            raise
+        return {"secret": secret, "failed": [str(failure)]}
+    return {"secret": secret, "failed": []}
 
 
 def _rights(arguments: Arguments) -> list[tuple[str, str]]:
+    """From `send`, `read` and `use`, each with names separated by spaces, and `look`."""
     send, read, use = (arguments.get(word, "").replace(",", " ").split() for word in ("send", "read", "use"))
     return rights_of(send, read, use, bool(arguments.get("look")))

@@ -13,9 +13,10 @@ from dataclasses import dataclass, field
 import msgspec
 import trio
 
+from trimq.console.arguments import Arguments
 from trimq.errors import TrimqError
 
-__all__ = ["READ_S", "Arguments", "Feed", "Feeds", "News", "outcome"]
+__all__ = ["READ_S", "Feed", "Feeds", "News", "outcome"]
 
 log = logging.getLogger(__name__)
 
@@ -23,9 +24,8 @@ LEAST_S = 0.02
 """Between two readings, however much is new."""
 READ_S = 15.0
 """A reading may take so long."""
-
-Arguments = Mapping[str, str]
-"""What stands in the page's address."""
+BACKOFF_S = 10.0
+"""A slow feed pauses for ten times as long as its reading took, up to this."""
 
 
 class News:
@@ -96,15 +96,16 @@ class Feeds:
     async def _run(self, kind: Feed, arguments: Arguments, running: _Running) -> None:
         with running.scope:
             while True:
-                news = kind.news.next
-                reading: Mapping[str, object] = {"error": f"no answer within {READ_S:g} s"}
+                news, began = kind.news.next, trio.current_time()
+                reading: Mapping[str, object] = {"error": f"no response within {READ_S:g} s"}
                 with trio.move_on_after(READ_S):
                     reading = await outcome("data", kind.read(arguments))
                 running.newest = msgspec.json.encode(reading)
                 for take in list(running.watchers.values()):
                     take(running.newest)
+                pause = max(kind.every_s, min(BACKOFF_S, 10 * (trio.current_time() - began)))
                 await trio.sleep(LEAST_S)
-                with trio.move_on_after(kind.every_s - LEAST_S):
+                with trio.move_on_after(pause - LEAST_S):
                     await news.wait()
 
 

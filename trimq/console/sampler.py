@@ -1,179 +1,37 @@
-"""Who leads, who is gone, what comes and goes: asked once for all browsers.
+"""Polls every replica for its role, once for all browsers.
 
-One task per replica asks it how it is, twice a second while somebody looks, so that one that hangs delays nobody else's
-answer. A connection that breaks has all of them ask at once, and again and again until there is a leader. Brokers of
-Apache's know no request 9001: their role follows from their id, and their timelines stay empty.
-
-What replicas did lately, as timelines, and for how long nobody led.
-
-Each replica tells its last changes of role with their ages (request 9001), so no clocks have to agree, and whoever asks
-twice a second sees an election of 40 ms. What a replica that died had told before is kept. Times are seconds of one
-clock, that of whoever asks.
+Each replica has its own task, so one that hangs delays no other. A broken connection makes all tasks poll at once, and
+then rapidly until there is a leader. Apache's brokers report no status: their role follows from their id, and their
+timelines stay empty.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
 
 import trio
 
-from trimq.admin.replica_groups import ClusterGroup, own_status
+from trimq.admin.replica_groups import ClusterGroup, is_unsupported
+from trimq.client.client import Client
+from trimq.console.arguments import Row
 from trimq.console.feeds import News
-from trimq.console.session import AdminSession
+from trimq.console.timeline import Pause, Timeline, spans
 from trimq.errors import BrokerError, TrimqError
 from trimq.wire.body.group import GroupStatus, ReplicaStatus
-from trimq.wire.body.route import KVTable
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command
 
-__all__ = ["Pause", "RoleSample", "Sampler", "Timeline", "TimelineSpan", "spans"]
-
-KEPT_S = 600.0
-LATE_S = 2.0
-"""An answer that was slow tells the same changes as if they had been up to so much later."""
-DRIFT_S = 0.001
-"""Two clocks run apart by less between two answers."""
-GONE = "gone"
-
-
-@dataclass(frozen=True, slots=True)
-class RoleSample:
-    """From `at` on a replica was this."""
-
-    at: float
-    role: str
-    term: int = 0
-    leader: str = ""
-    ready: bool = False
-    silent: float = 0.0
-    """Seconds for which the last leader had been silent by then."""
-
-    @property
-    def kind(self) -> str:
-        """leads, elected (but not ready), asks (for votes), follows, waits (knows no leader), gone."""
-        if self.role == "leader":
-            return "leads" if self.ready else "elected"
-        if self.role == "candidate":
-            return "asks"
-        if self.role == GONE:
-            return GONE
-        return "follows" if self.leader else "waits"
-
-
-@dataclass(frozen=True, slots=True)
-class Pause:
-    """Between two leaders: nothing was acknowledged."""
-
-    start: float
-    end: float
-    leader: str
-    term: int
-
-
-@dataclass(frozen=True, slots=True)
-class TimelineSpan:
-    """A stretch of a timeline."""
-
-    start: float
-    end: float
-    kind: str
-    term: int
-
-
-@dataclass(slots=True)
-class Timeline:
-    """One replica's changes, oldest first."""
-
-    node: str = ""
-    changes: list[RoleSample] = field(default_factory=list)
-    heard: float = float("-inf")
-    """When it answered last."""
-    pid: int = 0
-
-    @property
-    def gone(self) -> bool:
-        """It did not answer when it was asked last."""
-        return bool(self.changes) and self.changes[-1].role == GONE
-
-    def reported(self, now: float, node: str, status: ReplicaStatus) -> None:
-        """The replica answered."""
-        new = [
-            RoleSample(now - each.ago / 1000, each.role, each.term, each.leader, each.ready, each.silent / 1000)
-            for each in status.roles
-        ] or [RoleSample(now, status.role, status.term, "?" if status.role == "follower" else "", status.ready)]
-        if self.pid and status.pid != self.pid and not self.gone:  # it ended and came back between two questions
-            self.changes.append(RoleSample(self.heard, GONE))
-        if status.pid == self.pid and self.gone:  # it was only out of reach, or stopped for a while
-            new = [*new, replace(new[-1], at=now)] if self.changes[-1].at > new[-1].at else new
-            self.changes = [*self.changes, *(each for each in new if each.at > self.changes[-1].at)]
-        else:
-            first = new[0]
-            known = self.changes if status.roles and status.pid == self.pid else []
-            same = [each.at for each in known if each.at > first.at - LATE_S and replace(each, at=first.at) == first]
-            if len(same) == 1 and (late := first.at - same[0] - DRIFT_S) > 0:  # the quickest answer told it best
-                new = [replace(each, at=each.at - late) for each in new]
-            self.changes = [each for each in self.changes if each.at < min([first.at - 0.02, *same])] + new
-        self.node, self.pid, self.heard = node, status.pid, now
-        self._forget(now)
-
-    def missed(self, now: float) -> None:
-        """The replica did not answer."""
-        if not self.gone:
-            self.changes.append(RoleSample(max(self.heard, self.changes[-1].at) if self.changes else now, GONE))
-        self._forget(now)
-
-    def _forget(self, now: float) -> None:
-        while len(self.changes) > 1 and self.changes[1].at < now - KEPT_S:
-            del self.changes[0]
-
-    def pauses(self) -> Iterator[Pause]:
-        """Those that ended with this replica as the leader."""
-        lost: float | None = None
-        for change in self.changes:
-            if change.kind == "leads":
-                if lost is not None:
-                    yield Pause(lost, change.at, self.node, change.term)
-                lost = None
-            elif change.kind in ("follows", GONE):
-                lost = None
-            elif lost is None:
-                lost = change.at - change.silent
-
-
-def spans(timeline: Timeline, others: Sequence[Timeline], start: float, now: float) -> list[TimelineSpan]:
-    """The timeline from `start` to `now`. A dead replica's last stretch ends where the others began to miss it."""
-    found: list[TimelineSpan] = []
-    ends = [*(change.at for change in timeline.changes[1:]), now]
-    for at, change in enumerate(timeline.changes):
-        begin, end = change.at, ends[at]
-        if change.kind == GONE:
-            begin = found[-1].end if found else begin
-        elif at + 1 < len(timeline.changes) and timeline.changes[at + 1].kind == GONE:
-            missed = [
-                each.at
-                for other in others
-                for each in other.changes
-                if each.kind in ("asks", "waits") and each.at > end
-            ]
-            end = min([*missed, end + 1.0]) if change.kind == "leads" and missed else end
-        if found and found[-1].kind == change.kind and found[-1].term == change.term:
-            found[-1] = replace(found[-1], end=end)
-        else:
-            found.append(TimelineSpan(begin, end, change.kind, change.term))
-    return [replace(each, start=max(start, each.start)) for each in found if each.end > start]
-
+__all__ = ["Sampler"]
 
 QUICK_S = 0.5
-"""Between two questions to a replica while somebody looks at the cluster."""
+"""Between two polls of a replica while a browser shows the timelines."""
 SOON_S = 0.03
 """During an election, and the least at any time."""
 ELECTION_S = 3.0
 """A group without a leader in which nothing changed for so long is not electing: it lacks a majority."""
 CALM_S = 3.0
 IDLE_S = 10.0
-"""While nobody looks at all: rates have a past when somebody comes."""
+"""Between two polls while another page is open, and while none is."""
 RATES_S = 2.5
 FIGURES_S = 30.0
 """Of the disk, and all that Apache's brokers tell: a broker reads its log for them."""
@@ -181,7 +39,6 @@ RESPONSE_TIMEOUT_S = 1.5
 TIMELINE_S = 60.0
 PAST_S = 600.0
 """Elections of this long ago are still shown."""
-RATES_MAX = 120
 
 
 @dataclass(slots=True)
@@ -198,7 +55,7 @@ class SampledReplica:
     status: ReplicaStatus | None = None
     """What it said of itself; None: it does not answer, or is not ours."""
     trouble: str = ""
-    figures: dict[str, str] = field(default_factory=dict)
+    figures: Mapping[str, str] = field(default_factory=dict)
     counted: tuple[float, int, int] | None = None
     rates: tuple[float, float] = (0.0, 0.0)
 
@@ -226,19 +83,18 @@ class SampledReplica:
 class Sampler:
     """One cluster. `run` asks for as long as it runs; `snapshot` tells what is known now."""
 
-    def __init__(self, session: AdminSession) -> None:
+    def __init__(self, client: Client) -> None:
         self.looks: Callable[[], str] = lambda: ""
         """What is looked at: `cluster`, anything else, or nothing."""
         self.news = News()
         """Tells when a replica's role or presence has changed."""
-        self._session = session
+        self._admin = client.admin
         self._error = ""
         self._groups: dict[str, ClusterGroup] = {}
         self._replicas: dict[str, SampledReplica] = {}
-        self._traffic: deque[tuple[float, float, float]] = deque(maxlen=RATES_MAX)
         self._hurried = News()
         self._changed_at = float("-inf")
-        session.client.instance.remoting.on_channel_closed(self._lost)
+        client.instance.remoting.on_channel_closed(self._lost)
 
     def hurry(self) -> None:
         """Ask now."""
@@ -270,16 +126,13 @@ class Sampler:
                     if address not in self._replicas:
                         self._replicas[address] = SampledReplica(name, address)
                         nursery.start_soon(self._follow, self._replicas[address])
-                now = trio.current_time()
-                if not self._traffic or now - self._traffic[-1][0] >= RATES_S:
-                    self._traffic.append((now, *self._rates()))
                 await self._rest(hurried)
 
     async def _find(self) -> dict[str, str]:
         """Address to replica group: those that name servers know, and those that the others know."""
         try:
             with trio.fail_after(2 * RESPONSE_TIMEOUT_S):
-                cluster = await self._session.admin.cluster()
+                cluster = await self._admin.cluster()
             self._groups = {group.name: group for group in (*cluster.missing, *cluster.groups)} or self._groups
             self._error = ""
         except (TrimqError, trio.TooSlowError) as error:
@@ -298,7 +151,7 @@ class Sampler:
                 await self._poll(replica)
                 now = trio.current_time()
                 if replica.gist != before:
-                    self._changed_at = now
+                    self._changed_at = figures_at = now  # it may have restarted
                     self.news.notify()
                     self.hurry()  # what changed at one has changed at the others
                 if now >= figures_at and replica.alive and not nursery.child_tasks:
@@ -312,9 +165,9 @@ class Sampler:
     async def _poll(self, replica: SampledReplica) -> None:
         try:
             with trio.fail_after(RESPONSE_TIMEOUT_S):
-                declared, status = await own_status(self._session, replica.address)
+                declared, status = await self._admin.replica_status(replica.address)
         except BrokerError as error:  # Apache's do not know the question
-            replica.is_trimq = error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED
+            replica.is_trimq = not is_unsupported(error)
             replica.alive, replica.status, replica.trouble = True, None, error.remark if replica.is_trimq else ""
         except (TrimqError, trio.TooSlowError) as error:
             replica.alive, replica.status = False, None
@@ -327,37 +180,20 @@ class Sampler:
             replica.count(trio.current_time(), status.took, status.gave)
 
     async def _read_figures(self, replica: SampledReplica) -> None:
-        try:
-            with trio.fail_after(FIGURES_S):  # Apache's brokers take seconds for it
-                request = Command(code=RequestCode.GET_BROKER_RUNTIME_INFO)
-                response = await self._session.admin.invoke(replica.address, request)
-            if response.code != ResponseCode.SUCCESS:
-                return
-            figures = KVTable.from_json(response.body).table
-        except (TrimqError, trio.TooSlowError):
-            return
-        replica.figures = figures
-        if not replica.is_trimq:
-            came, went = _number(figures, "msgPutTotalTodayNow"), _number(figures, "msgGetTotalTodayNow")
-            replica.count(trio.current_time(), came, went)
-
-    def _rates(self) -> tuple[float, float]:
-        rates = [replica.rates for replica in self._replicas.values()]
-        return sum(came for came, _ in rates), sum(went for _, went in rates)
+        with suppress(TrimqError), trio.move_on_after(FIGURES_S):  # Apache's brokers take seconds for it
+            replica.figures = figures = await self._admin.replica_stats(replica.address)
+            if not replica.is_trimq:
+                came, went = _number(figures, "msgPutTotalTodayNow"), _number(figures, "msgGetTotalTodayNow")
+                replica.count(trio.current_time(), came, went)
 
     def snapshot(self) -> dict[str, object]:
         """The cluster now. Ages are milliseconds."""
         now = trio.current_time()
-        came, went = self._rates()
-        return {
-            "trouble": self._error,
-            "in": came,
-            "out": went,
-            "traffic": [[_ms(now - at), round(i, 1), round(o, 1)] for at, i, o in self._traffic],
-            "groups": [self._group(group, now) for _, group in sorted(self._groups.items())],
-        }
+        groups = [self._group(group, now) for _, group in sorted(self._groups.items())]
+        _name_nodes([replica for group in groups for replica in group["replicas"]])
+        return {"trouble": self._error, "groups": groups}
 
-    def _group(self, group: ClusterGroup, now: float) -> dict[str, object]:
+    def _group(self, group: ClusterGroup, now: float) -> Row:
         replicas = [each for each in self._replicas.values() if each.group == group.name]
         reported = [each.declared for each in replicas if each.declared is not None and each.status is not None]
         newest = max(reported, key=lambda declared: (declared.term, declared.leader is not None), default=None)
@@ -407,7 +243,9 @@ def _leader(replicas: list[SampledReplica]) -> SampledReplica | None:
 
 def _replica(replica: SampledReplica, end: int | None, now: float) -> dict[str, object]:
     """`end`: where the leader's log ends."""
-    status, heard = replica.status, replica.timeline.heard
+    status, heard, figures = replica.status, replica.timeline.heard, replica.figures
+    build = (status.version if status else "") or figures.get("trimqVersion") or figures.get("brokerVersionDesc", "")
+    version, _, commit = build.partition("+")
     return {
         "address": replica.address,
         "alive": replica.alive,
@@ -421,9 +259,23 @@ def _replica(replica: SampledReplica, end: int | None, now: float) -> dict[str, 
         "disk": _ratio(replica.figures.get("commitLogDiskRatio", "")) if replica.alive else None,
         "in": replica.rates[0],
         "out": replica.rates[1],
-        "version": replica.figures.get("brokerVersionDesc", ""),
+        "host": replica.address.rpartition(":")[0],
+        "version": version,
+        "commit": commit,
+        "bytes": _number(figures, "commitLogMaxOffset") - _number(figures, "commitLogMinOffset") if figures else None,
+        "oldest": _number(figures, "earliestMessageTimeStamp"),
         "since": _number(replica.figures, "bootTimestamp"),
     }
+
+
+def _name_nodes(replicas: list[Row]) -> None:
+    """Give the replicas of one node the same `name`. Replica groups on different hosts may use the same node ids."""
+    hosts: dict[str, set[str]] = {}
+    for each in replicas:
+        hosts.setdefault(each["node"], set()).add(each["host"])
+    for each in replicas:
+        node = each["node"]
+        each["name"] = (node if len(hosts[node]) == 1 else f"{node}@{each['host']}") if node else each["address"]
 
 
 def _others(timeline: Timeline, timelines: list[Timeline]) -> list[Timeline]:
@@ -471,7 +323,7 @@ def _ms(seconds: float) -> int:
     return round(max(0.0, seconds) * 1000)
 
 
-def _number(figures: dict[str, str], name: str) -> int:
+def _number(figures: Mapping[str, str], name: str) -> int:
     text = figures.get(name, "")
     return int(text) if text.isdigit() else 0
 

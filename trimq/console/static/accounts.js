@@ -1,46 +1,47 @@
-// Who may log in, and do what? And who changed that?
+// Accounts, their rights, and the audit log.
 
+import { ask, typed } from './dialog.js';
 import { h } from './dom.js';
 import { act, line, logIn } from './live.js';
-import { address, ago, ask, button, check, copyable, facts, field, go, input, link, moment, note, nothing, placeholder, say, section, table, typed, unable } from './parts.js';
+import { address, ago, button, check, copyable, facts, field, go, heading, input, link, moment, note, nothing, placeholder, say, section, shell, unable } from './parts.js';
+import { table } from './table.js';
 import { t } from './words.js';
 
 // A rule of the brokers in the words of `trimq account`.
-function right([resource, actions, decision, from]) {
+function right([resource, actions, allow, from]) {
   const [kind, name = ''] = resource.split(/:(.*)/);
-  const words = { 'Topic Pub': t('send to {name}', { name }), 'Topic Sub': t('read {name}', { name }), 'Group Sub': t('consume as {name}', { name }), 'Cluster Get': t('look at the cluster') };
-  return actions.map((each) => h('span.chip', { class: decision === 'Allow' ? null : 'bad' }, decision === 'Allow' ? null : `${t('never:')} `, words[`${kind} ${each}`] ?? `${each} ${resource}`, from.length ? ` (${from.join(', ')})` : null));
+  const words = { 'Topic Pub': t('send to {name}', { name }), 'Topic Sub': t('consume from {name}', { name }), 'Group Sub': t('consume as {name}', { name }), 'Cluster Get': t('monitor the cluster') };
+  return actions.map((each) => h('span.chip', { class: allow ? null : 'bad' }, allow ? null : `${t('denied:')} `, words[`${kind} ${each}`] ?? `${each} ${resource}`, from.length ? ` (${from.join(', ')})` : null));
 }
 
 const rightsFields = () => [
-  field(t('May send to'), input('send', { placeholder: 'orders shop-*' }), t('Names with spaces between them; * ends a prefix.')),
-  h('div.pair', {}, field(t('May read'), input('read')), field(t('As the groups'), input('use'))),
-  check('look', t('May look at the cluster: for monitoring')),
+  field(t('May send to'), input('send', { placeholder: 'orders shop-*' }), t('Separate names with spaces. A trailing * matches a prefix.')),
+  h('div.pair', {}, field(t('May consume from'), input('read')), field(t('As consumer groups'), input('use'))),
+  check('look', t('May monitor the cluster')),
 ];
 
-const partly = (failed) => t('Not done everywhere: {reason}', { reason: failed.join('; ') });
+const partly = (failed) => t('Some replica groups were not updated: {reason}', { reason: failed.join('; ') });
 
 async function change(action, all) {
-  const failed = (await act(action, all))?.failed ?? [];
-  if (failed.length) throw new Error(partly(failed));
-  say(t('{name} is changed.', { name: all.name }));
+  await act(action, all);
+  say(t('{name} is saved.', { name: all.name }));
 }
 
 const showSecret = (name, { secret, failed }) =>
   ask({
-    title: t('The secret of {name}', { name }),
-    body: () => [h('p', {}, t('It is shown only now. Programs take it as TRIMQ_SECRET, and the name as TRIMQ_USER.')), copyable(secret), failed.length ? note('bad', partly(failed)) : null],
+    title: t('Secret of {name}', { name }),
+    body: () => [h('p', {}, t('The secret is shown only once. Clients read it from TRIMQ_SECRET, and the name from TRIMQ_USER.')), copyable(secret), failed.length ? note('bad', partly(failed)) : null],
   });
 
 function add(first) {
   ask({
-    title: first ? t('The first account') : t('New account'),
+    title: first ? t('Create the first account') : t('Create account'),
     button: t('Create'),
     danger: first,
     body: () => [
-      first ? note('warn', t('From then on the brokers refuse every program that does not log in. The first account is an admin.')) : null,
+      first ? note('warn', t('The first account is an admin. Once it exists, the brokers reject every client that does not log in.')) : null,
       field(t('Name'), input('name', { required: true })),
-      first ? null : [rightsFields(), check('admin', t('Admin: may do everything'))],
+      first ? null : [rightsFields(), check('admin', t('Admin: all rights'))],
     ],
     run: async (form) => {
       const done = await act('add_account', first ? { ...form, admin: 'yes' } : form);
@@ -53,20 +54,20 @@ function add(first) {
 function list(data) {
   const first = !data.rows.length && !line.hello.login;
   return [
-    h('div.bar', {}, h('h1', {}, t('Accounts')), button(t('New account'), () => add(first), { class: 'main' })),
+    heading(null, t('Accounts'), button(t('Create account'), () => add(first), { class: 'main' })),
     data.rows.length
       ? table(t('Accounts'), [
-          [t('account'), (each) => [link(address('accounts', each.name), each.name), each.enabled ? null : h('small.bad', {}, ' ', t('disabled'))], { class: 'name' }],
-          [t('may'), (each) => (each.admin ? h('span.chip.warn', {}, t('everything')) : each.rights.length ? each.rights.map(right) : h('span.soft', {}, t('nothing yet')))],
-          [t('secret made'), (each) => ago(each.secrets[0]), { right: true, wide: 1, class: 'line' }],
-        ], data.rows, { key: (each) => each.name })
-      : nothing(t('There is no account: whoever reaches the brokers may send and read.')),
-    data.audit.length ? section(t('Who changed what'), null, table(t('Who changed what'), [
-      [t('time'), (each) => moment(each.at), { class: 'line' }],
-      [t('account'), (each) => each.account || '–', { class: 'name' }],
-      [t('change'), (each) => each.what, { class: 'wrap' }],
-      [t('replica groups'), (each) => each.groups.join(', '), { wide: 1, class: 'soft' }],
-      [t('from'), (each) => each.address, { wide: 2, class: 'soft' }],
+          [t('Account'), (each) => [link(address('accounts', each.name), each.name), each.enabled ? null : h('small.bad', {}, ' ', t('disabled'))], { class: 'name' }],
+          [t('Rights'), (each) => (each.admin ? h('span.chip.warn', {}, t('admin')) : each.rights.length ? each.rights.map(right) : h('span.soft', {}, t('none')))],
+          [t('Secret created'), (each) => ago(each.secrets[0]), { by: (each) => each.secrets[0], right: true, wide: 1, class: 'line' }],
+        ], data.rows, { key: (each) => each.name, sorted: 0 })
+      : nothing(t('There are no accounts: anyone who can reach the brokers can send and consume.')),
+    data.audit.length ? section(t('Audit log'), null, table(t('Audit log'), [
+      [t('Time'), (each) => moment(each.at), { by: 'at', class: 'line' }],
+      [t('Account'), (each) => each.account || '–', { class: 'name' }],
+      [t('Change'), (each) => each.what, { class: 'wrap' }],
+      [t('Replica groups'), (each) => each.groups.join(', '), { wide: 1, class: 'soft' }],
+      [t('Address'), (each) => each.address, { wide: 2, class: 'soft' }],
     ], data.audit)) : null,
   ];
 }
@@ -75,26 +76,25 @@ function one({ name, admin, enabled, secrets, rights, lacking }) {
   const asking = (label, body, run, danger = false) => () => ask({ title: `${name}: ${label}`, button: label, danger, body: () => body, run });
   const offer = (label, ...rest) => button(label, asking(label, ...rest));
   return [
-    h('div.bar', {},
-      h('h1', {}, name),
-      secrets.length > 1 ? offer(t('End the older secret'), [h('p', {}, t('Brokers refuse this while the older secret was used within the last hour.')), check('force', t('End it all the same'))], (form) => change('finish_rotation', { name, ...form }), true) : null,
-      secrets.length === 1 ? offer(t('New secret'), h('p', {}, t('The older secret stays valid until you end it.')), async () => showSecret(name, await act('rotate', { name }))) : null,
-      secrets.length ? null : unable(t('New secret'), t('only with trimq’s brokers')),
-      offer(enabled ? t('Disable') : t('Enable'), h('p', {}, t('This counts at once, on open connections too.')), () => change('enable_account', { name, on: enabled ? 'no' : 'yes' }), enabled),
+    heading(link(address('accounts'), t('Accounts')), name,
+      secrets.length > 1 ? offer(t('Revoke old secret'), [h('p', {}, t('Brokers refuse this if the old secret was used in the last hour.')), check('force', t('Revoke it anyway'))], (form) => change('finish_rotation', { name, ...form }), true) : null,
+      secrets.length === 1 ? offer(t('Rotate secret'), h('p', {}, t('The old secret stays valid until you revoke it.')), async () => showSecret(name, await act('rotate', { name }))) : null,
+      secrets.length ? null : unable(t('Rotate secret'), t('needs trimq brokers')),
+      offer(enabled ? t('Disable') : t('Enable'), h('p', {}, t('This applies immediately, also to open connections.')), () => change('enable_account', { name, on: enabled ? 'no' : 'yes' }), enabled),
       offer(t('Delete'), typed(name), async () => {
         await change('remove_account', { name });
-        say(t('{name} is deleted.', { name }));
+        say(t('{name} was deleted.', { name }));
         go('accounts');
       }, true)),
-    lacking.length ? note('warn', t('These replica groups do not know it: {names}', { names: lacking.join(', ') })) : null,
-    facts([t('state'), enabled ? h('span.good', {}, t('enabled')) : h('span.bad', {}, t('disabled'))], [t('secret made'), ago(secrets[0])], secrets.length > 1 && [t('older secret made'), ago(secrets[1])]),
-    section(t('Rights'), admin ? null : offer(t('Give rights'), rightsFields(), (form) => change('grant', { name, ...form })),
+    lacking.length ? note('warn', t('The account is missing in {names}.', { names: lacking.join(', ') })) : null,
+    facts([t('State'), enabled ? h('span.good', {}, t('enabled')) : h('span.bad', {}, t('disabled'))], [t('Secret created'), ago(secrets[0])], secrets.length > 1 && [t('Old secret created'), ago(secrets[1])]),
+    section(t('Rights'), admin ? null : offer(t('Grant rights'), rightsFields(), (form) => change('grant', { name, ...form })),
       rights.length && !admin
         ? table(t('Rights'), [
-            [t('may'), right],
-            ['', (each) => offer(t('Remove'), h('p', {}, right(each)), () => change('revoke', { name, resource: each[0], policy: each[4] }), true), { right: true }],
+            [t('Rights'), right],
+            ['', (each) => offer(t('Revoke'), h('p', {}, right(each)), () => change('revoke', { name, resource: each[0], policy: each[4] ? 'Default' : '' }), true), { right: true }],
           ], rights)
-        : nothing(admin ? t('Admin: may do everything') : t('It may log in, and nothing else.'))),
+        : nothing(admin ? t('Admin: all rights') : t('This account has no rights.'))),
   ];
 }
 
@@ -102,12 +102,12 @@ export default {
   every: 30000,
   title: (at) => at.name || t('Accounts'),
   feed: () => ['accounts', {}],
-  command: (at) => (at.name ? ['!account', 'show', at.name] : ['!account', 'list']),
+  command: (at) => (at.name ? shell('account show {name}', at) : shell('account list')),
   view(data, at) {
     if (data.unable)
       return [
-        h('div.bar', {}, h('h1', {}, t('Accounts')), unable(t('New account'))),
-        placeholder(data.denied ? t('Only admins see accounts. The first one is made on a broker’s own machine.') : t('These brokers keep no accounts: Apache’s do from 5.3 on, when authentication is switched on.'), h('details', {}, h('summary', {}, t('Their answer')), data.unable)),
+        heading(null, t('Accounts'), unable(t('Create account'))),
+        placeholder(data.denied ? t('Only admins can see accounts. Create the first one on a broker’s machine.') : t('These brokers have no accounts. RocketMQ has them from 5.3, if authentication is enabled.'), h('details', {}, h('summary', {}, t('Response')), data.unable)),
       ];
     const found = data.rows.find((each) => each.name === at.name);
     return found ? one(found) : [at.name ? note('warn', t('There is no account {name}.', { name: at.name })) : null, list(data)];

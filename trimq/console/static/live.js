@@ -22,7 +22,7 @@ export function open() {
   socket = new WebSocket(`${location.protocol === 'https:' ? 'wss' : 'ws'}://${location.host}/live`);
   socket.onmessage = (event) => hear(JSON.parse(event.data));
   socket.onclose = () => {
-    for (const [, reject] of answers.values()) reject(new Error(t('The connection to the console broke: look whether it was done.')));
+    for (const [, reject] of answers.values()) reject(new Error(t('The connection was lost. Check whether the action completed.')));
     answers.clear();
     become('lost');
     setTimeout(open, AGAIN_MS);
@@ -72,8 +72,8 @@ const say = (what) => socket.send(JSON.stringify(what));
 function ask(what) {
   const id = ++serial;
   return new Promise((resolve, reject) => {
-    if (socket?.readyState !== WebSocket.OPEN) return reject(new Error(t('no connection to the console')));
-    if (new Blob([JSON.stringify({ ...what, id })]).size > MESSAGE_MAX_BYTES) return reject(new Error(t('The console takes 256 KiB at most; trimq send takes more.')));
+    if (socket?.readyState !== WebSocket.OPEN) return reject(new Error(t('No connection to the console')));
+    if (new Blob([JSON.stringify({ ...what, id })]).size > MESSAGE_MAX_BYTES) return reject(new Error(t('The console accepts up to 256 KiB. Use trimq send for larger messages.')));
     answers.set(id, [resolve, reject]);
     return say({ ...what, id });
   });

@@ -1,10 +1,14 @@
-// The frame around all pages: the address says which one is shown, a feed says what is in it.
+// The frame around all pages. The URL selects a page, and the page names the feeds that fill it.
 
+import { close, dialog, dialogs } from './dialog.js';
 import { draw, h } from './dom.js';
 import { line, logIn, logOut, open, watch } from './live.js';
-import { close, dialog, dialogs, field, go, input, link, note, reading, shell, silent, toast } from './parts.js';
-import { language, other, otherName, rate, span, speak, t } from './words.js';
-import cluster, { verdict } from './cluster.js';
+import { chip, field, frame, go, heading, input, link, note, toast } from './parts.js';
+import { findingCount, status } from './status.js';
+import { resetTables } from './table.js';
+import { language, number, other, otherName, rate, span, speak, t } from './words.js';
+import cluster from './cluster.js';
+import nodes from './nodes.js';
 import topics from './topics.js';
 import groups from './groups.js';
 import messages from './messages.js';
@@ -15,10 +19,11 @@ import settings from './settings.js';
 import accounts from './accounts.js';
 import search from './search.js';
 
-const PAGES = { cluster, topics, groups, messages, waiting, dead, health, accounts, settings };
+const PAGES = { cluster, nodes, topics, groups, messages, waiting, dead, health, accounts, settings };
 const HIDDEN = { search };
 const ICONS = {
   cluster: 'M6 1.5h4v4H6zM1.5 10.5h4v4h-4zM10.5 10.5h4v4h-4zM6.5 5.5l-3 5M9.5 5.5l3 5M5.5 12.5h5',
+  nodes: 'M2 2h12v5H2zM2 9h12v5H2zM4.5 4.5h.5M4.5 11.5h.5',
   topics: 'M2 3.5h12M2 8h8M2 12.5h12M13 8h1',
   groups: 'M1.5 8h13M5 8l4-5h5.5M5 8l4 5h5.5',
   messages: 'M1.5 3h13v10h-13zM2 4l6 5 6-5',
@@ -29,12 +34,13 @@ const ICONS = {
   settings: 'M2 4.5h12M2 11.5h12M5.5 2v5M10.5 9v5',
 };
 const LATE = 3;
+const HEALTH_MAX_AGE_MS = 60_000;
 const THEMES = ['', 'light', 'dark'];
 
 let at = { page: 'cluster', name: '', all: {} };
 let shown = { data: null, error: '', heard: 0 };
-let pulse = null;
-let beside = {}; // readings of the further feeds that a page names
+const common = {}; // the last readings of the feeds that every page watches: pulse, health and traffic
+let beside = {}; // those of the further feeds that this page names
 let leaves = [];
 
 function read() {
@@ -45,42 +51,61 @@ function read() {
 
 const page = () => PAGES[at.page] ?? HIDDEN[at.page];
 
+// Store a feed's readings in `readings[name]`: null after an error.
+const follow = (readings, name, feed) =>
+  watch(...feed, ({ data }) => {
+    readings[name] = data ? { ...data, received: Date.now() } : null;
+    paintSoon();
+  });
+
 function turn() {
   const before = at;
   at = read();
   if (dialogs.now) close();
-  leaves.forEach((leave) => leave());
   const feed = page().feed(at);
   const same = before.page === at.page && before.name === at.name && feed[0] === shown.feed;
   shown = same ? { ...shown, old: true } : { data: null, error: '', heard: 0, feed: feed[0] };
-  beside = {};
+  if (!same) beside = {};
+  leaves.forEach((leave) => leave());
   leaves = [
     watch(...feed, ({ data, error = '' }) => {
       shown = error && !shown.old ? { ...shown, error } : { data, error, heard: Date.now(), feed: feed[0] };
-      if (feed[0] === 'cluster') pulse = data;
+      if (feed[0] === 'cluster') common.pulse = data;
       paintSoon();
     }),
-    ...(page().beside ?? []).map((name) =>
-      watch(name, {}, ({ data }) => {
-        beside[name] = data;
-        paintSoon();
-      })),
+    ...Object.entries(page().beside?.(at) ?? {}).map(([name, each]) => follow(beside, name, each)),
   ];
-  paint();
   if (!same) {
+    resetTables();
     window.scrollTo(0, 0);
-    document.title = `${page().title(at)} · trimq`;
   }
+  document.title = `${page().title(at)} · trimq`;
+  paint();
 }
 
-// A page names a command of `trimq admin`, or with ! one of `trimq`.
-function command() {
-  const [name, ...rest] = page().command(at);
+// Findings that are out of date count as unknown.
+const checked = () => (common.health && Date.now() - common.health.received > HEALTH_MAX_AGE_MS ? null : common.health);
+
+function terminal() {
+  const command = page().command(at, shown.data);
   const since = Math.floor((Date.now() - shown.heard) / 1000);
   return h('footer.terminal', { key: 'terminal' },
-    h('span.soft', {}, t('In a terminal')),
-    shell(...(name.startsWith('!') ? [name.slice(1)] : ['admin', name]), ...rest),
-    shown.data ? h('small', {}, since ? t('read {span} ago', { span: span(1000 * since) }) : t('read just now')) : null);
+    command ? [h('span.soft', {}, t('In a terminal')), command] : null,
+    shown.data ? h('small', {}, since ? t('updated {span} ago', { span: span(1000 * since) }) : t('updated just now')) : null);
+}
+
+function state() {
+  if (line.state === 'lost') return h('span.bad', {}, t('No connection to the console'));
+  if (line.state === 'login' || line.state === 'refused') return null;
+  if (!common.pulse) return t('Connecting…');
+  const [[level, summary]] = status(common.pulse, checked());
+  return link('#/health', h(`span.dot.${level}`, {}), checked()?.findings.length ? chip('warn', findingCount(checked())) : null, summary);
+}
+
+function rates() {
+  const { produced = null, consumed } = common.traffic ?? {};
+  if (produced === null || line.state !== 'open') return null;
+  return h('div.rates', {}, h('span.in', {}, rate(produced)), h('small', {}, ` ${t('produced/s')} `), h('span.out', {}, rate(consumed)), h('small', {}, ` ${t('consumed/s')}`));
 }
 
 function theme() {
@@ -95,41 +120,40 @@ function nextTheme() {
 }
 
 function top() {
-  const said = pulse && verdict(pulse);
-  const look = { '': t('Colours: as the system'), light: t('Colours: light'), dark: t('Colours: dark') }[theme()];
+  const look = { '': t('Theme: system'), light: t('Theme: light'), dark: t('Theme: dark') }[theme()];
   return h('header.top', {},
-    h('a.skip', { href: '#content', onclick: (event) => { event.preventDefault(); document.getElementById('content').focus(); } }, t('To the content')),
+    h('a.skip', { href: '#content', onclick: (event) => { event.preventDefault(); document.getElementById('content').focus(); } }, t('Skip to content')),
     h('a.brand', { href: '#/cluster' }, h('img', { src: 'icon.svg', alt: '', width: 22, height: 22 }), 'trimq'),
-    h('div.state', { role: 'status' }, line.state === 'lost' ? h('span.bad', {}, t('no connection to the console')) : ['login', 'refused'].includes(line.state) ? null : said ? link('#/cluster', h(`span.dot.${said[0][0]}`, {}), said[0][1]) : t('connecting …')),
-    pulse && !pulse.groups.some((each) => each.hidden) ? h('div.rates', { title: t('messages a second, sent and received') }, h('span.in', {}, rate(pulse.in)), h('small', {}, ` ${t('in/s')} `), h('span.out', {}, rate(pulse.out)), h('small', {}, ` ${t('out/s')}`)) : null,
+    h('div.state', { role: 'status' }, state()),
+    rates(),
     h('form.search', { role: 'search', 'aria-label': t('Search'), onsubmit: (event) => { event.preventDefault(); const text = new FormData(event.currentTarget).get('text').trim(); if (text) go('search', '', { q: text }); } },
-      h('input', { type: 'search', name: 'text', id: 'search', 'aria-label': t('Search for a topic, a group or a message id'), placeholder: t('Topic, group, message id  /') })),
+      h('input', { type: 'search', name: 'text', id: 'search', 'aria-label': t('Search for a topic, consumer group or message ID'), placeholder: t('Search  /') })),
     h('div.switches', {},
       h('button', { type: 'button', onclick: () => speak(other), lang: other }, otherName),
       h('button.theme', { type: 'button', onclick: nextTheme, title: look, 'aria-label': look }, { '': '◐', light: '○', dark: '●' }[theme()]),
       line.hello?.login && line.state === 'open' ? h('button', { type: 'button', onclick: logOut }, t('Log out')) : null));
 }
 
-const navigation = () => h('nav', { 'aria-label': t('Pages') }, Object.entries(PAGES).map(([name, each]) => h('a', { href: `#/${name}`, 'aria-current': name === at.page ? 'page' : null }, h('svg', { viewBox: '0 0 16 16', 'aria-hidden': 'true' }, h('path', { d: ICONS[name] })), each.title({}))));
+const navigation = () => h('nav', { 'aria-label': t('Pages') }, Object.entries(PAGES).map(([name, each]) => h('a', { href: `#/${name}`, 'aria-current': name === at.page ? 'page' : null }, h('svg', { viewBox: '0 0 16 16', 'aria-hidden': 'true' }, h('path', { d: ICONS[name] })), each.title({}), name === 'health' && checked()?.findings.length ? h('span.badge', {}, number(checked().findings.length)) : null)));
 
 const overdue = () => shown.heard > 0 && Date.now() - shown.heard >= LATE * (page().every ?? 5000) + 2000;
-const age = () => (overdue() ? note('warn', t('These figures are {span} old: nothing newer has come.', { span: span(Date.now() - shown.heard) })) : null);
+const age = () => (overdue() ? note('warn', t('This data is {span} old.', { span: span(Date.now() - shown.heard) })) : null);
 
 function content() {
   if (line.state === 'refused')
-    return [h('h1', {}, t('This console serves its own machine only')), h('p', {}, t('The cluster has no accounts, so whoever may look may also delete. Open the page on the machine where it runs, or make accounts:')), h('p', {}, h('code', {}, 'trimq account add root --admin'))];
+    return [h('h1', {}, t('This console accepts local browsers only')), h('p', {}, t('The cluster has no accounts, so every user would be an admin. Open the console on its own machine, or create an account:')), h('p', {}, h('code', {}, 'trimq account create root --admin'))];
   if (line.state === 'login') return login();
   if (line.state === 'lost' && !shown.data)
-    return [h('h1', {}, t('The console does not answer')), h('p', {}, t('It has ended, or it does not serve pages of {origin}: then start it with --origin {origin}. This page tries again every second.', { origin: location.origin }))];
-  const all = (fits) => pulse?.groups.length > 0 && pulse.groups.every(fits);
+    return [h('h1', {}, t('The console does not respond')), h('p', {}, t('It has stopped, or it does not allow {origin}; in that case start it with --origin {origin}. This page retries every second.', { origin: location.origin }))];
+  const foreign = common.pulse?.groups.length > 0 && common.pulse.groups.every((each) => !each.ours);
   const stale = Boolean(shown.error) || line.state === 'lost' || overdue();
-  reading.partial = Object.keys(shown.data?.silent ?? {}).length > 0;
+  frame.partial = Object.keys(shown.data?.silent ?? {}).length > 0;
   return [
-    shown.error && !shown.data ? [h('h1', {}, page().title(at)), page().form?.(at)] : null,
+    shown.error && !shown.data ? [heading(null, page().title(at)), page().form?.(at)] : null,
     shown.error ? note('bad', shown.error) : null,
     age(),
-    shown.data?.unable ? null : silent(shown.data?.silent),
-    shown.data ? page().view(shown.data, at, { ...beside, foreign: all((each) => !each.ours), stale }) : shown.error ? null : h('p.soft.patience', {}, t('Reading …')),
+    shown.data?.unable ? null : Object.entries(shown.data?.silent ?? {}).map(([name, reason]) => note('warn', t('Data from {name} is missing: {reason}', { name, reason }))),
+    shown.data ? page().view(shown.data, at, { ...common, ...beside, health: checked(), foreign, stale }) : shown.error ? null : h('p.soft.patience', {}, t('Loading…')),
   ];
 }
 
@@ -148,7 +172,7 @@ function login() {
   };
   return h('form.card.login', { onsubmit: submit },
     h('h1', {}, t('Log in')),
-    h('p', {}, t('With an account of the cluster: it decides what you may see and do.')),
+    h('p', {}, t('Use an account of the cluster. Its rights apply here.')),
     field(t('User'), input('user', { required: true, autocomplete: 'username' })),
     field(t('Secret'), input('secret', { required: true, type: 'password', autocomplete: 'current-password' })),
     refused ? h('p.note.bad', { role: 'alert' }, refused) : null,
@@ -161,7 +185,7 @@ function paint() {
     top(),
     navigation(),
     h('main', { id: 'content', key: `${at.page}/${at.name}`, tabindex: -1, class: shown.old ? 'old' : null }, content()),
-    line.state === 'open' ? command() : null,
+    line.state === 'open' ? terminal() : null,
     h('div.toast', { key: 'toast', role: 'status', class: told ? 'told' : null }, told ? [toast.text, toast.link ? [' ', link(toast.link.to, toast.link.text)] : null] : null),
     dialog());
   const asked = document.querySelector('dialog');
@@ -169,15 +193,15 @@ function paint() {
 }
 
 // Readings come in bursts during an election: a slow browser draws the newest only, a hidden one none.
-let frame = 0;
+let requested = 0;
 function paintSoon() {
-  frame ||= requestAnimationFrame(() => {
-    frame = 0;
+  requested ||= requestAnimationFrame(() => {
+    requested = 0;
     paint();
   });
 }
 
-dialogs.redraw = paint;
+frame.redraw = paint;
 line.told = paint;
 document.addEventListener('keydown', (event) => {
   if (event.key === '/' && !/^(INPUT|TEXTAREA|SELECT)$/.test(document.activeElement.tagName) && !dialogs.now) {
@@ -187,10 +211,7 @@ document.addEventListener('keydown', (event) => {
 });
 window.addEventListener('hashchange', turn);
 setInterval(paintSoon, 1000);
-watch('pulse', {}, ({ data }) => {
-  pulse = data;
-  paintSoon();
-});
+for (const name of ['pulse', 'health', 'traffic']) follow(common, name, [name, {}]);
 document.documentElement.dataset.language = language;
 turn();
 open();

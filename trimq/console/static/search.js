@@ -1,24 +1,25 @@
-// One box for everything that has a name.
+// The results of the search box in the header.
 
 import { h } from './dom.js';
-import { address, groupLink, link, nothing, section, topicLink } from './parts.js';
-import { rows } from './messages.js';
+import { messageTable } from './messages.js';
+import { address, groupLink, heading, link, nothing, section, shell, topicLink } from './parts.js';
 import { t } from './words.js';
 
-const names = (title, all, to) => (all.length ? section(title, null, h('ul.names', {}, all.map((name) => h('li', { key: name }, to(name))))) : null);
+const names = (page, title, all, to, at) =>
+  all.length ? section(title, link(address(page, '', { q: at.all.q }), t('Show all as a table')), h('ul.names', {}, all.map((name) => h('li', { key: name }, to(name))))) : null;
 
 export default {
   every: 10000,
   title: (at) => at.all.q ?? t('Search'),
   feed: (at) => ['search', at.all],
-  command: (at) => (/^[0-9A-F]{32,40}$/i.test(at.all.q) ? ['queryMsgById', '-i', at.all.q] : ['topicList']),
+  command: (at, data) => (data?.message ? shell('message show {id} --topic {topic}', data.message) : shell('topic list')),
   view: ({ topics, groups, message }, at) => [
-    h('div.bar', {}, h('h1', {}, t('Search for “{word}”', { word: at.all.q }))),
-    message ? section(t('Message'), null, rows(t('Message'), [message])) : null,
-    names(t('Topics'), topics, topicLink),
-    names(t('Groups'), groups, groupLink),
+    heading(null, t('Search for “{word}”', { word: at.all.q })),
+    message ? section(t('Message'), null, messageTable(t('Message'), [message])) : null,
+    names('topics', t('Topics'), topics, topicLink, at),
+    names('groups', t('Consumer groups'), groups, groupLink, at),
     topics.length || groups.length || message
       ? null
-      : nothing(t('No topic, group or message id is like this.'), h('span', {}, t('Keys and texts are looked for within a topic:'), ' ', link(address('messages', '', { q: at.all.q }), t('Messages')))),
+      : nothing(t('No topic, consumer group or message ID matches.'), h('span', {}, t('To search by key or body, choose a topic:'), ' ', link(address('messages', '', { q: at.all.q }), t('Messages')))),
   ],
 };

@@ -1,81 +1,116 @@
-// What is set, and where do replicas differ?
+// The brokers' configuration and statistics, and the export and import of definitions.
 
+import { ask, run } from './dialog.js';
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ask, button, download, field, filter, input, note, nothing, run, say, table } from './parts.js';
-import { count, number, t } from './words.js';
+import { addressesOf } from './nodes.js';
+import { address, button, download, field, filter, frame, heading, input, link, linkButton, note, nothing, say, section, select, shell, tabs } from './parts.js';
+import { table } from './table.js';
+import { count, language, number, t } from './words.js';
 
-function change(key, value, foreign) {
+// Generated from the configuration reference: key → {en, zh, values, live}.
+const REFERENCE = await (await fetch('settings.json')).json();
+
+const explanation = (key) => (Object.hasOwn(REFERENCE, key) ? REFERENCE[key][language] : '');
+
+function edit(key, value, foreign) {
+  const { values } = REFERENCE[key];
   ask({
-    title: t('Change {name}', { name: key }),
-    button: t('Change'),
+    title: t('Edit {name}', { name: key }),
+    button: t('Save'),
     body: () => [
-      h('p', {}, foreign ? t('For the master of each group. Some keys count only after its restart.') : t('For all replicas of all groups, at once and after restarts. Keys that need a restart are refused.')),
-      field(t('Value'), input('value', { value }), foreign ? null : t('Empty: what each broker’s file says counts again.')),
+      h('p', {}, explanation(key)),
+      /^(true|false)$/.test(value)
+        ? field(t('Value'), select('value', [['true'], ['false'], ...(foreign ? [] : [['', t('as in the configuration files')]])], value))
+        : field(t('Value'), input('value', { value, required: foreign }), [values, foreign ? null : ['. ', t('Leave empty to use the configuration files again.')]]),
+      note('plain', foreign ? t('Applies to the master of each replica group.') : t('Applies to all replicas immediately, and survives restarts.')),
     ],
+    command: (now) => (now.state.value ?? value) && shell('broker set {key} {value}', { key, value: now.state.value ?? value }),
+    input: (form, now) => {
+      now.state = form;
+      frame.redraw();
+    },
     run: async (form) => {
       const done = await act('set_config', { key, ...form });
-      say(t('{key} is {value} now.', { key: done.key, value: done.value || t('as in the files') }));
+      say(t('{key} is now {value}.', { key: done.key, value: done.value || t('as in the configuration files') }));
     },
   });
 }
 
-// Topics and groups as a file: to keep, to compare, to make them in another cluster.
+const sizes = ({ topics, groups }) => ({ topics: count(topics.length, 'topic'), groups: count(groups.length, 'consumer group') });
+
 const save = () =>
   run('definitions', {}, (all) => {
     download('trimq-definitions.json', `${JSON.stringify(all, null, 2)}\n`);
-    return t('{topics} and {groups} saved.', { topics: count(all.topics.length, 'topic'), groups: count(all.groups.length, 'group') });
+    return t('{topics} and {groups} exported.', sizes(all));
   });
 
-function load() {
-  ask({
-    title: t('Topics and groups from a file'),
-    button: t('Create'),
-    blocked: (now) => !now.state.read,
-    input: async (form, now) => {
-      try {
-        const { topics = [], groups = [] } = JSON.parse(await form.file.text());
-        Object.assign(now.state, { read: { topics, groups }, said: '' });
-      } catch (error) {
-        Object.assign(now.state, { read: null, said: error.message });
-      }
-      now.redraw();
-    },
-    body: (now) => [
-      field(t('File'), input('file', { type: 'file', accept: '.json,application/json', required: true })),
-      now.state.said ? note('bad', t('This is no such file: {reason}', { reason: now.state.said })) : null,
-      now.state.read ? note('plain', t('{topics} and {groups}: what exists gets these settings, nothing is deleted.', { topics: count(now.state.read.topics.length, 'topic'), groups: count(now.state.read.groups.length, 'group') })) : null,
-    ],
-    run: async (form, now) => {
-      const { topics, groups } = now.state.read;
-      for (const each of topics) await act('create_topic', each);
-      for (const each of groups) await act('create_group', each);
-      say(t('{topics} and {groups} are there.', { topics: count(topics.length, 'topic'), groups: count(groups.length, 'group') }));
-    },
-  });
+// Editors on Windows save UTF-16 with a byte order mark.
+async function readDefinitions(file) {
+  const bytes = new Uint8Array(await file.arrayBuffer());
+  const encoding = { '255,254': 'utf-16le', '254,255': 'utf-16be' }[bytes.slice(0, 2).join()] ?? 'utf-8';
+  const { topics = [], groups = [] } = JSON.parse(new TextDecoder(encoding).decode(bytes));
+  if (!Array.isArray(topics) || !Array.isArray(groups) || !(topics.length + groups.length)) throw new Error(t('it lists no topics or groups'));
+  return { topics, groups };
+}
+
+const load = () => ask({
+  title: t('Import definitions'),
+  button: t('Import'),
+  blocked: (now) => !now.state.definitions,
+  input: async (form, now) => {
+    now.state = await readDefinitions(form.file).then((definitions) => ({ definitions }), (error) => ({ reason: error.message }));
+    frame.redraw();
+  },
+  body: ({ state }) => [
+    field(t('File'), input('file', { type: 'file', accept: '.json,application/json', required: true })),
+    state.reason ? note('bad', t('This is not a definitions file: {reason}', state)) : null,
+    state.definitions ? note('plain', t('{topics} and {groups} will be created or updated. Nothing is deleted.', sizes(state.definitions))) : null,
+  ],
+  run: async (form, { state: { definitions } }) => {
+    for (const each of definitions.topics) await act('create_topic', { ...each, replace: 'yes' });
+    for (const each of definitions.groups) await act('create_group', each);
+    say(t('{topics} and {groups} imported.', sizes(definitions)));
+  },
+});
+
+function settingsTable(label, rows, replicas, action) {
+  const value = ({ same, values }) =>
+    same ? values[0] || h('span.soft', {}, t('empty'))
+      : h('details', {}, h('summary', {}, t('{n} different values', { n: number(new Set(values).size) })), h('dl.values', {}, replicas.map((name, i) => h('div', {}, h('dt', {}, name), h('dd', {}, values[i] ?? '–')))));
+  return table(label, [
+    [t('Key'), ({ key, about }) => [h('b', {}, key.split(/(?=[A-Z][a-z])/).map((part) => [part, h('wbr', {})])), about ? h('small', {}, about) : null], { class: 'setting', by: 'key' }],
+    [t('Value'), value, { class: 'wrap value' }],
+    ...(action ? [['', action, { right: true }]] : []),
+  ], rows, { key: (each) => each.key, sorted: 0 });
 }
 
 export default {
   every: 30000,
   title: () => t('Settings'),
   feed: (at) => ['settings', { figures: at.name }],
-  command: (at) => [at.name ? 'brokerStatus' : 'getBrokerConfig'],
-  view(data, at, { foreign }) {
-    const word = (at.all.q ?? '').toLowerCase();
-    const rows = data.keys
-      .map(([key, values]) => ({ key, values, same: values.every((each) => each === values[0]) }))
-      .filter((each) => (each.key.toLowerCase().includes(word) || each.values.some((value) => value?.toLowerCase().includes(word))) && !(at.all.differ && each.same));
+  command: (at) => (at.name ? shell('broker stats') : shell('broker config')),
+  view(data, at, { foreign, pulse }) {
+    const { q = '', differ, node } = at.all;
+    const own = node && pulse ? addressesOf(pulse, node) : null;
+    const shown = (_, i) => !own || own.includes(data.replicas[i].split(' ')[1]);
+    const replicas = data.replicas.filter(shown);
+    const rows = (replicas.length ? data.keys : [])
+      .map(([key, all]) => ({ key, values: all.filter(shown), about: at.name ? '' : explanation(key) }))
+      .map((row) => ({ ...row, same: new Set(row.values).size === 1 }))
+      .filter((row) => [row.key, row.about, ...row.values].some((text) => text?.toLowerCase().includes(q.toLowerCase())) && !(differ && row.same));
+    const live = at.name ? [] : rows.filter((each) => REFERENCE[each.key]?.live);
+    const fixed = rows.filter((each) => !live.includes(each));
+    const editButton = ({ key, same, values }) => button(t('Edit'), () => edit(key, same ? values[0] : '', foreign), { 'aria-label': t('Edit {name}', { name: key }) });
     return [
-      h('div.bar', {}, h('h1', {}, t('Settings')), button(t('Save topics and groups'), save), button(t('Load them …'), load)),
-      h('div.tabs', {}, [['', t('Configuration')], ['figures', t('Brokers’ figures')]].map(([name, text]) => h('a', { href: address('settings', name), 'aria-current': name === at.name ? 'page' : null }, text))),
-      filter(t('Part of a key or value'), at, { name: 'differ', label: t('only where replicas differ') }),
-      rows.length
-        ? table(t('Settings'), [
-            [t('key'), (each) => each.key.split(/(?=[A-Z][a-z])/).map((part) => [part, h('wbr', {})]), { class: 'name wrap' }],
-            [t('value'), (each) => (each.same ? each.values[0] || h('span.soft', {}, t('empty')) : h('details', {}, h('summary', {}, t('{n} values', { n: number(new Set(each.values).size) })), h('dl.values', {}, data.replicas.map((name, i) => h('div', {}, h('dt', {}, name), h('dd', {}, each.values[i] ?? '–')))))), { class: 'wrap' }],
-            ['', (each) => !at.name && button(t('Change'), () => change(each.key, each.same ? each.values[0] : '', foreign), { 'aria-label': t('Change {name}', { name: each.key }) }), { right: true }],
-          ], rows, { key: (each) => each.key })
-        : nothing(t('No key or value has this in it.')),
+      node
+        ? heading(link(address('nodes', node), node), at.name ? t('Statistics') : t('Configuration'), linkButton(address('settings', at.name), t('All nodes')))
+        : [heading(null, t('Settings'), button(t('Export definitions'), save), button(t('Import definitions'), load)), tabs(at, ['', t('Configuration')], ['figures', t('Statistics')])],
+      filter(t('Filter by key or value'), at, { name: 'differ', label: t('Only where replicas differ') }),
+      live.length ? section(t('Changeable at run time'), null, settingsTable(t('Changeable at run time'), live, replicas, editButton)) : null,
+      fixed.length && at.name ? settingsTable(t('Statistics'), fixed, replicas) : null,
+      fixed.length && !at.name ? section(t('Read-only'), h('small', {}, t('Change these in the configuration file and restart the broker.')), settingsTable(t('Read-only'), fixed, replicas)) : null,
+      rows.length ? null : nothing(t('No key or value matches.')),
     ];
   },
 };

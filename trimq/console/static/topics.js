@@ -1,115 +1,146 @@
-// What grows, who reads it? One topic: its queues, its readers, its settings.
+// All topics, and one topic with its subscriptions, queues and retention.
 
+import { charts, historyFeed } from './chart.js';
+import { ask, typed } from './dialog.js';
 import { h } from './dom.js';
+import { lagAge, memberCount } from './groups.js';
 import { act } from './live.js';
-import { address, ago, ask, atLeast, button, consumeLine, facts, field, filter, go, groupLink, input, largest, link, measure, nothing, reading, say, section, sendDialog, table, topicLink, typed, unknown } from './parts.js';
-import { count, number, rate, t } from './words.js';
+import { address, ago, atLeast, button, chip, consumeLine, facts, field, filter, go, groupLink, heading, input, largest, link, linkButton, measure, none, nothing, perSecond, say, section, select, shell, someLinks, sum, topicLink } from './parts.js';
+import { NAME_PATTERN, sendDialog } from './send.js';
+import { table } from './table.js';
+import { count, number, span, t } from './words.js';
 
-const TYPES = ['', 'NORMAL', 'FIFO', 'DELAY', 'TRANSACTION', 'PRIORITY'];
-const rights = (perm) => ({ 6: t('read and write'), 4: t('read only'), 2: t('write only'), 0: t('closed') })[perm];
-const day = (each) => (each.day ? number(each.day) : '–'); // brokers also say 0 before their first count
+const TYPES = ['NORMAL', 'FIFO', 'DELAY', 'TRANSACTION', 'PRIORITY'];
+const permission = (perm) => ({ 6: t('read and write'), 4: t('read only'), 2: t('write only'), 0: t('closed') })[perm];
 
 function edit(name = '', was = {}) {
   ask({
-    title: name ? t('Change {name}', { name }) : t('New topic'),
-    button: name ? t('Change') : t('Create'),
+    title: name ? t('Edit {name}', { name }) : t('Create topic'),
+    button: name ? t('Save') : t('Create'),
     body: () => [
-      name ? null : field(t('Name'), input('name', { required: true, pattern: '[%\\|a-zA-Z0-9_\\-]+', maxlength: 127 }), t('Letters, digits, - and _')),
+      name ? null : field(t('Name'), input('name', { required: true, pattern: NAME_PATTERN, maxlength: 127 }), t('Letters, digits, - and _')),
       h('div.pair', {},
-        field(t('Queues in each replica group'), input('queues', { type: 'number', min: 1, max: 65535, value: was.write ?? 8 }), t('So many consumers of a group can share it.')),
-        field(t('May be'), h('select', { name: 'perm' }, [6, 4, 2].map((each) => h('option', { value: each, selected: each === (was.perm ?? 6) }, rights(each)))))),
-      field(t('Kind of messages'), h('select', { name: 'type' }, TYPES.map((each) => h('option', { value: each, selected: each === (was.type ?? '') }, each || t('any')))), t('Brokers of RocketMQ 5 take only messages of this kind.')),
+        field(t('Queues per replica group'), input('queues', { type: 'number', min: 1, max: 65535, value: was.write ?? 8 }), t('Limits how many consumers of a group can pull in parallel.')),
+        field(t('Permission'), select('perm', [6, 4, 2, ...(was.perm === 0 ? [0] : [])].map((each) => [each, permission(each)]), was.perm ?? 6))),
+      field(t('Message type'), select('type', [['', t('any')], ...[...new Set([...TYPES, was.type || 'NORMAL'])].map((each) => [each])], was.type ?? ''), t('RocketMQ 5 accepts only messages of this type.')),
     ],
     run: async (form) => {
-      const done = await act('create_topic', { name, ...form });
-      say(t('{name} has {queues} on each of {groups}.', { name: done.name, queues: count(done.queues, 'queue'), groups: count(done.on.length, 'replica group') }));
+      const done = await act(name ? 'update_topic' : 'create_topic', { name, ...form });
+      say(t('{name} is saved.', done));
       go('topics', done.name);
     },
   });
 }
 
+function editRetention({ name, retention }) {
+  ask({
+    title: t('Retention of {name}', { name }),
+    button: t('Save'),
+    danger: true,
+    body: () => [
+      h('p', {}, t('Messages beyond a limit are deleted within seconds, whether or not they were consumed.')),
+      field(t('Maximum age'), input('age', { value: retention.age, placeholder: '6h' }), t('For example 30m, 6h or 2d. Leave empty for the cluster’s retention, which is also the upper limit.')),
+      field(t('Maximum size per queue'), input('size', { value: retention.size, placeholder: '500MiB' }), t('For example 500MiB. Leave empty for no limit.')),
+    ],
+    command: () => shell('topic retention {name}', { name }),
+    run: async (form) => {
+      await act('set_retention', { name, ...form });
+      say(t('{name} is saved.', { name }));
+    },
+  });
+}
+
 async function remove(name) {
-  const gone = await act('preview_delete_topic', { name }).catch((error) => ({ error: error.message }));
+  const lost = await act('preview_delete_topic', { name }).catch((error) => ({ error: error.message }));
   ask({
     title: t('Delete {name}', { name }),
     button: t('Delete'),
     danger: true,
     body: () => [
-      gone.error ? h('p', {}, gone.error) : h('p', {}, t('{messages} go with it.', { messages: count(gone.messages, 'message') }), ' ', gone.readers.length ? t('These groups read it: {names}.', { names: gone.readers.join(', ') }) : t('Nobody reads it.')),
+      h('p', {}, lost.error ?? [t('This deletes {messages}.', { messages: count(lost.messages, 'message') }), ' ', lost.readers.length ? t('Subscribed groups: {names}.', { names: lost.readers.join(', ') }) : t('It has no subscriptions.')]),
       typed(name),
     ],
+    command: () => shell('topic delete {name}', { name }),
     run: async () => {
       await act('delete_topic', { name });
-      say(t('{name} is deleted.', { name }));
+      say(t('{name} was deleted.', { name }));
       go('topics');
     },
   });
 }
 
+function retentionText({ age, size, compacted }, otherwise) {
+  if (compacted) return t('compacted');
+  return [age ? age.replace(/^\d+$/, '$&h') : otherwise, size ? t('{size} per queue', { size }) : null].filter(Boolean).join(', ');
+}
+
 function list(data, at) {
-  const rows = data.rows;
+  const { rows, totals } = data;
   return [
-    h('div.bar', {}, h('h1', {}, t('Topics')), button(t('New topic'), () => edit()), button(t('Send a message'), () => sendDialog(), { class: 'main' })),
-    filter(t('Part of a name'), at, { name: 'system', label: t('the system’s too') }),
+    heading(null, t('Topics'), button(t('Create topic'), () => edit()), button(t('Send a message'), () => sendDialog(), { class: 'main' })),
+    filter(t('Filter by name'), at, { name: 'system', label: t('Show system topics') }),
     rows.length
       ? table(t('Topics'), [
-          [t('topic'), (each) => [topicLink(each.name), each.perm === 6 ? null : h('small.warn', {}, ' ', rights(each.perm))], { class: 'name' }],
-          [t('messages'), (each) => atLeast(each.messages), { right: true }],
-          [t('in/s'), (each) => measure(each.rate, largest(rows, (row) => row.rate), rate(each.rate)), { right: true }],
-          [t('last message'), (each) => ago(each.last), { right: true, class: 'line' }],
-          [t('read by'), (each) => (each.readers.length ? each.readers.slice(0, 3).map((name, i) => [i ? ', ' : null, groupLink(name)]).concat(each.readers.length > 3 ? ` +${number(each.readers.length - 3)}` : null) : h('span.soft', {}, t('nobody'))), { wide: 1 }],
-          [t('queues'), (each) => number(each.queues), { right: true, wide: 1 }],
-          [t('in 24 h'), (each) => day(each), { right: true, wide: 2 }],
-          [t('replica groups'), (each) => each.groups.join(', '), { wide: 2, class: 'soft' }],
-        ], rows, { key: (each) => each.name })
-      : nothing(at.all.q ? t('No topic has {word} in its name.', { word: at.all.q }) : t('There is no topic yet: the first message makes one.'), button(t('Send a message'), () => sendDialog(at.all.q ?? ''))),
-    data.total > rows.length ? h('p.soft', {}, t('The first {n} of {total}: a part of the name narrows it down.', { n: number(rows.length), total: number(data.total) })) : null,
+          [t('Topic'), (each) => [topicLink(each.name), ' ', each.perm === 6 ? null : chip('warn', permission(each.perm))], { class: 'name', by: 'name' }],
+          [t('Messages'), (each) => atLeast(each.messages), { right: true, by: 'messages', total: atLeast(totals.messages) }],
+          [t('Produced/s'), (each) => perSecond(each.produced), { right: true, by: 'produced', total: perSecond(totals.produced) }],
+          [t('Consumed/s'), (each) => perSecond(each.consumed), { right: true, wide: 2, by: 'consumed', total: perSecond(totals.consumed) }],
+          [t('Lag'), (each) => atLeast(each.lag), { right: true, by: 'lag', total: atLeast(totals.lag) }],
+          [t('Consumer groups'), (each) => (each.readers.length ? someLinks(each.readers, groupLink) : none()), { wide: 1, by: 'readers', class: 'wrap' }],
+          [t('Queues'), (each) => number(each.queues), { right: true, wide: 1, by: 'queues', total: number(totals.queues) }],
+          [t('Retention'), (each) => retentionText(each.retention) || h('span.soft', {}, t('default')), { wide: 2, by: 'retention' }],
+        ], rows, { key: (each) => each.name, remote: { at, data } })
+      : nothing(at.all.q ? t('No topic matches “{word}”.', { word: at.all.q }) : t('There are no topics yet. The first message creates one.'), button(t('Send a message'), () => sendDialog())),
   ];
 }
 
-function one(data) {
+function one(data, at, { history }) {
   const { name, queues, readers } = data;
-  const messages = queues.reduce((sum, each) => sum + each.end - each.first, 0);
-  const fullest = largest(queues, (each) => each.end - each.first);
-  const was = Object.values(data.settings)[0];
+  const held = (queue) => queue.end - queue.first;
+  const messages = sum(queues, held);
+  const lag = sum(readers, (each) => each.lag);
+  const fullest = largest(queues, held);
+  const was = data.settings;
   return [
-    h('div.bar', {},
-      h('h1', {}, name),
-      link(address('messages', '', { topic: name }), h('span.button', {}, t('Messages'))),
-      button(t('Change'), () => edit(name, was)),
+    heading(link(address('topics'), t('Topics')), name,
+      linkButton(address('messages', '', { topic: name }), t('Browse messages')),
+      button(t('Edit'), () => edit(name, was)),
+      data.retention.compacted ? null : button(t('Retention'), () => editRetention(data)),
       button(t('Delete'), () => remove(name)),
       button(t('Send a message'), () => sendDialog(name), { class: 'main' })),
     facts(
-      [t('messages'), atLeast(messages)],
-      [t('coming in'), [rate(data.rate), h('small', {}, ` ${t('/s, last minute')}`)]],
-      [t('in 24 h'), day(data)],
-      [t('last message'), ago(Math.max(0, ...queues.map((each) => each.last)))],
-      [t('may be'), rights(was.perm)],
-      was.type ? [t('kind'), was.type] : null),
-    section(t('Who reads it'), null,
+      [t('Messages'), atLeast(messages)],
+      [t('Last message'), ago(largest(queues, (each) => each.last))],
+      [t('Retention'), retentionText(data.retention, data.kept ? span(data.kept) : t('default'))],
+      [t('Permission'), permission(was.perm)],
+      was.type && [t('Message type'), was.type],
+      data.schedules > 0 && [t('Schedules'), link(address('waiting', 'schedules', { topic: name }), number(data.schedules))]),
+    charts(at, history, { ...data, lag }),
+    section(t('Subscriptions'), null,
       readers.length
-        ? table(t('Who reads it'), [
-            [t('group'), (each) => groupLink(each.group), { class: 'name' }],
-            [t('behind'), (each) => atLeast(each.behind), { right: true }],
-            [t('stands at'), (each) => (each.behind ? ago(each.since) : reading.partial ? unknown() : h('span.good', {}, t('the end'))), { right: true, class: 'line' }],
-            [t('members'), (each) => (each.members || reading.partial ? atLeast(each.members) : h('span', { class: each.behind ? 'bad' : 'soft' }, t('none'))), { right: true }],
-            [t('done/s'), (each) => rate(each.rate), { right: true, wide: 1 }],
-          ], readers, { key: (each) => each.group })
-        : nothing(t('No consumer group has read this topic.'), consumeLine(name))),
+        ? table(t('Subscriptions'), [
+            [t('Consumer group'), (each) => groupLink(each.group), { class: 'name' }],
+            [t('Lag'), (each) => atLeast(each.lag), { right: true, by: 'lag', total: atLeast(lag) }],
+            [t('Time lag'), lagAge, { right: true, class: 'line', by: (each) => (each.lag && each.since ? Date.now() - each.since : 0) }],
+            [t('Consumed/s'), (each) => perSecond(each.consumed), { right: true, wide: 1, by: 'consumed', total: perSecond(data.consumed) }],
+            [t('Members'), memberCount, { right: true, by: 'members' }],
+          ], readers, { key: (each) => each.group, sorted: 1 })
+        : nothing(t('No consumer group subscribes to this topic.'), consumeLine(name))),
     section(t('Queues'), null,
       table(t('Queues'), [
-        [t('queue'), (each) => link(address('messages', '', { topic: name, queue: `${each.group}:${each.id}` }), `${each.group}:${each.id}`), { class: 'name' }],
-        [t('messages'), (each) => measure(each.end - each.first, fullest), { right: true }],
-        [t('first'), (each) => number(each.first), { right: true, wide: 1 }],
-        [t('next'), (each) => number(each.end), { right: true, wide: 1 }],
-        [t('last message'), (each) => ago(each.last), { right: true, class: 'line' }],
-      ], queues, { key: (each) => `${each.group}:${each.id}` })),
+        [t('Queue'), (each) => link(address('messages', '', { topic: name, queue: each.queue }), each.queue), { class: 'name' }],
+        [t('Messages'), (each) => measure(held(each), fullest), { right: true, by: held, total: measure(0, 1, atLeast(messages), 'blank') }],
+        [t('First offset'), (each) => number(each.first), { right: true, wide: 1, by: 'first' }],
+        [t('End offset'), (each) => number(each.end), { right: true, wide: 1, by: 'end' }],
+        [t('Last message'), (each) => ago(each.last), { right: true, class: 'line', by: 'last' }],
+      ], queues, { key: (each) => each.queue, sorted: 0 })),
   ];
 }
 
 export default {
   title: (at) => at.name || t('Topics'),
-  feed: (at) => (at.name ? ['topic', { name: at.name }] : ['topics', at.all]),
-  command: (at) => (at.name ? ['topicStatus', '-t', at.name] : ['statsAll']),
-  view: (data, at) => (at.name ? one(data) : list(data, at)),
+  feed: ({ name, all: { q, system, sort, page } }) => (name ? ['topic', { name }] : ['topics', { q, system, sort, page }]),
+  beside: (at) => (at.name ? { history: historyFeed(at, 'topic') } : {}),
+  command: (at) => (at.name ? shell('topic show {name}', at) : at.all.system ? shell('topic list --all') : shell('topic list')),
+  view: (data, at, beside) => (at.name ? one(data, at, beside) : list(data, at)),
 };

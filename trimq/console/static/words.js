@@ -32,13 +32,14 @@ const tenths = new Intl.NumberFormat(locale, { maximumFractionDigits: 1 });
 const AGES = [[1, 'ms'], [1_000, 's'], [60_000, 'min'], [3_600_000, 'h'], [86_400_000, 'd']];
 
 export const number = (value) => whole.format(value);
+export const brief = new Intl.NumberFormat(locale, { notation: 'compact' }).format;
 
 // Of one thing, or of several: count(3, 'message') is '3 messages'.
 export const count = (value, thing) => t(value === 1 ? `{n} ${thing}` : `{n} ${thing}s`, { n: number(value) });
 
 export function rate(value) {
   if (!value) return '0';
-  return (value < 10 ? tenths : whole).format(value);
+  return value < 0.05 ? '<0.1' : tenths.format(value);
 }
 
 // A time that passed, in its largest unit: 45 ms, 6.3 s, 4 min.
@@ -59,6 +60,7 @@ export function size(bytes) {
 export const percent = new Intl.NumberFormat(locale, { style: 'percent', maximumFractionDigits: 0 }).format;
 
 const clock = new Intl.DateTimeFormat(locale, { hour: '2-digit', minute: '2-digit', second: '2-digit', hourCycle: 'h23' });
+export const minute = new Intl.DateTimeFormat(locale, { hour: '2-digit', minute: '2-digit', hourCycle: 'h23' }).format;
 const day = new Intl.DateTimeFormat(locale, { day: 'numeric', month: 'short' });
 const full = new Intl.DateTimeFormat(locale, { dateStyle: 'full', timeStyle: 'long' });
 

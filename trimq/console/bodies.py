@@ -1,0 +1,27 @@
+"""Message bodies as a page shows them."""
+
+from __future__ import annotations
+
+import codecs
+import re
+
+from trimq.console.arguments import Row
+
+__all__ = ["IN_LIST", "IN_PAGE", "shown_body"]
+
+IN_LIST = 2 << 10
+IN_PAGE = 64 << 10
+"""The bytes of a body that are shown in a table, and on the message's own page."""
+_CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+
+
+def shown_body(body: bytes, limit: int) -> Row:
+    """The start of a body as text or, if it is `binary`, in hexadecimal; `cut` if there is more."""
+    cut = len(body) > limit
+    try:  # the limit may fall within a character
+        text = codecs.getincrementaldecoder("utf-8")().decode(body[:limit], final=not cut)
+    except UnicodeDecodeError:
+        text = None
+    if text is None or _CONTROL.search(text):
+        return {"body": body[: limit // 16].hex(" "), "binary": True, "cut": len(body) > limit // 16, "size": len(body)}
+    return {"body": text, "binary": False, "cut": cut, "size": len(body)}

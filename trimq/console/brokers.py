@@ -1,0 +1,47 @@
+"""The page and actions for the brokers themselves: configuration, statistics, leadership and exported definitions."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from trimq.admin.api import Admin
+from trimq.admin.session import ReplicaAddress, in_parallel, optional
+from trimq.console.arguments import Arguments, Row, needed
+
+__all__ = ["BrokerPages"]
+
+
+class BrokerPages:
+    def __init__(self, admin: Admin) -> None:
+        self._admin = admin
+
+    async def settings(self, arguments: Arguments) -> Row:
+        """Each replica's configuration or, with `figures`, its statistics; key by key."""
+        read = self._admin.replica_stats if arguments.get("figures") else self._admin.replica_config
+        tables: dict[str, Mapping[str, str]] = {}
+
+        async def one(replica: ReplicaAddress) -> None:
+            with optional(name := f"{replica.broker} {replica.address}"):
+                tables[name] = await read(replica.address)
+
+        await in_parallel(await self._admin.replicas(), one)
+        names, keys = sorted(tables), sorted({key for table in tables.values() for key in table})
+        return {"replicas": names, "keys": [[key, [tables[name].get(key) for name in names]] for key in keys]}
+
+    async def set_config(self, arguments: Arguments) -> Row:
+        key, value = needed(arguments, "key"), arguments.get("value", "").strip()
+        await self._admin.set_broker_config(key, value)
+        return {"key": key, "value": value}
+
+    async def transfer(self, arguments: Arguments) -> None:
+        await self._admin.transfer_leader(needed(arguments, "group"), arguments.get("node", ""))
+
+    async def definitions(self, _: Arguments) -> Row:
+        """All topics and consumer groups, as the actions `create_topic` and `create_group` take them."""
+        await self._admin.session.require_full_view()
+        topics = [
+            {"name": it.name, "queues": next(iter(it.brokers.values())).write_queues, "perm": it.perm, "type": it.type}
+            for it in await self._admin.list_topics()
+        ]
+        groups = [{"name": it.name, "retries": it.max_retries} for it in await self._admin.list_groups()]
+        return {"topics": topics, "groups": groups}

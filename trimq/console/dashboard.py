@@ -1,0 +1,140 @@
+"""The feeds and actions of one account, which all its browsers share.
+
+A feed's arguments are those of the page's URL, and its result becomes JSON. Times are milliseconds since 1970.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import trio
+
+from trimq.admin.session import optional
+from trimq.client.client import Client
+from trimq.console.accounts import AccountPages
+from trimq.console.arguments import Arguments, Row, integer
+from trimq.console.brokers import BrokerPages
+from trimq.console.dead_letters import DeadLetterPages
+from trimq.console.drills import Drills
+from trimq.console.feeds import Feed, Feeds, News
+from trimq.console.groups import GroupPages
+from trimq.console.messages import MessagePages
+from trimq.console.sampler import Sampler
+from trimq.console.scheduled import ScheduledPages
+from trimq.console.topics import TopicPages
+from trimq.console.traffic import Traffic
+from trimq.errors import Disconnected, NoRoute
+
+__all__ = ["Action", "Dashboard"]
+
+Action = Callable[[Arguments], Awaitable[object]]
+
+
+class Dashboard:
+    """Its background tasks run in `nursery`."""
+
+    def __init__(self, client: Client, drills: Drills, nursery: trio.Nursery) -> None:
+        self.admin = admin = client.admin
+        self.sampler = sampler = Sampler(client)
+        self._traffic = traffic = Traffic(admin)
+        self._drills = drills
+        self._changed = News()
+        topics, groups = TopicPages(admin, traffic), GroupPages(admin, traffic)
+        messages, dead = MessagePages(client, traffic), DeadLetterPages(admin)
+        scheduled, brokers, accounts = ScheduledPages(admin), BrokerPages(admin), AccountPages(admin)
+        self.kinds = {
+            "cluster": Feed(self._cluster, 0.5, sampler.news),
+            "pulse": Feed(self._cluster, 3.0, sampler.news),
+            "health": Feed(self._health, 15.0, self._changed),
+            "drill": Feed(self._last_drill, 60.0, drills.news),
+            "traffic": self._page(traffic.summary, 5.0, traffic.news),
+            "history": self._page(traffic.history, 10.0, traffic.news),
+            "topics": self._page(topics.topics, 5.0, traffic.news),
+            "groups": self._page(groups.groups, 5.0, traffic.news),
+            "topic": self._page(topics.topic, 3.0),
+            "group": self._page(groups.group, 3.0),
+            "messages": self._page(messages.messages, 2.0),
+            "message": self._page(messages.message, 5.0),
+            "search": self._page(messages.search, 10.0, filtered=True),
+            "waiting": self._page(scheduled.waiting, 3.0, filtered=True),
+            "dead": self._page(dead.dead, 5.0, filtered=True),
+            "settings": self._page(brokers.settings, 30.0),
+            "accounts": self._page(accounts.accounts, 30.0),
+        }
+        previews: list[Action] = [topics.preview_delete_topic, groups.preview_reset, groups.stack]
+        previews += [dead.export_letters, brokers.definitions, self.drill, self.stop_drill]
+        changes: list[Action] = [
+            *(topics.create_topic, topics.update_topic, topics.set_retention, topics.delete_topic),
+            *(groups.create_group, groups.enable, groups.reset, groups.clone, groups.delete_group),
+            *(messages.send, messages.consume, dead.redrive, brokers.set_config, brokers.transfer),
+            *(scheduled.cancel_timer, scheduled.create_schedule, scheduled.delete_schedule),
+            *(accounts.add_account, accounts.grant, accounts.revoke, accounts.enable_account),
+            *(accounts.rotate, accounts.finish_rotation, accounts.remove_account),
+        ]
+        self.actions = {it.__name__: it for it in previews} | {it.__name__: self._change(it) for it in changes}
+        self.feeds = feeds = Feeds(self.kinds, nursery)
+        sampler.looks = lambda: "cluster" if "cluster" in feeds.watched else "else" if feeds.watched else ""
+        traffic.watched = lambda: bool(feeds.watched)
+        nursery.start_soon(sampler.run)
+        nursery.start_soon(traffic.run)
+
+    def _page(
+        self,
+        read: Callable[[Arguments], Awaitable[Row]],
+        every_s: float,
+        news: News | None = None,
+        *,
+        filtered: bool = False,
+    ) -> Feed:
+        """Adds the key `silent`: why parts are missing. `filtered`: brokers omit what the account may not see."""
+
+        async def with_gaps(arguments: Arguments) -> Row:
+            async with self.admin.session.partial_results() as gaps:
+                data = await read(arguments)
+                if filtered:
+                    with optional("the brokers"):
+                        await self.admin.session.require_full_view()
+            return {**data, "silent": gaps}
+
+        return Feed(with_gaps, every_s, news or self._changed)
+
+    def _change(self, action: Action) -> Action:
+        """Pages are read again afterwards, even after a failure: it may have been partial."""
+
+        async def run(arguments: Arguments) -> object:
+            try:
+                return await action(arguments)
+            finally:
+                self._traffic.invalidate()
+                self._changed.notify()
+
+        return run
+
+    async def _cluster(self, _: Arguments) -> object:
+        return self.sampler.snapshot()
+
+    async def _health(self, _: Arguments) -> object:
+        return {"findings": await self.admin.diagnose()}
+
+    async def _last_drill(self, _: Arguments) -> object:
+        return self._drills.last
+
+    async def drill(self, arguments: Arguments) -> None:
+        await self._require_admin()
+        self._drills.start(arguments.get("fault", "kill"), integer(arguments, "rounds", 1, 20, default=3))
+
+    async def stop_drill(self, _: Arguments) -> None:
+        await self._require_admin()
+        self._drills.stop()
+
+    async def _require_admin(self) -> None:
+        """No broker sees a drill, so the check is a request that only admins may make. Raises `TrimqError`."""
+        if self.admin.session.logged_in:
+            async with self.admin.session.partial_results():
+                await self.admin.accounts()
+            return
+        # Accounts may have been enabled since this page was opened without a login.
+        with suppress(NoRoute, Disconnected):
+            async with self.admin.session.partial_results():
+                await self.admin.list_groups()

@@ -1,0 +1,63 @@
+// Modal dialogs, and actions that report their result.
+
+import { h } from './dom.js';
+import { act } from './live.js';
+import { button, field, frame, input, say } from './parts.js';
+import { t } from './words.js';
+
+export const dialogs = { now: null };
+
+// Show {title, body(now), button, run(form, now)} until `run` succeeds. Optional: danger, opened(now), input(form, now),
+// blocked(now), and command(now) for the equivalent command line.
+export function ask(what) {
+  dialogs.now = { state: {}, busy: false, error: '', ...what };
+  dialogs.now.opened?.(dialogs.now);
+  frame.redraw();
+}
+
+export function close() {
+  dialogs.now = null;
+  frame.redraw();
+}
+
+export function dialog() {
+  const now = dialogs.now;
+  if (!now) return null;
+  const submit = async (event) => {
+    event.preventDefault();
+    const form = Object.fromEntries(new FormData(event.currentTarget));
+    Object.assign(now, { busy: true, error: '' });
+    frame.redraw();
+    try {
+      await now.run(form, now);
+      if (dialogs.now === now) close();
+    } catch (error) {
+      now.error = error.message;
+    }
+    now.busy = false;
+    frame.redraw();
+  };
+  const command = now.command?.(now);
+  return h('dialog', { key: now, 'aria-labelledby': 'asked', oncancel: close, onclose: () => dialogs.now === now && close() },
+    h('form', { onsubmit: submit, oninput: (event) => now.input?.(Object.fromEntries(new FormData(event.currentTarget)), now) },
+      h('h2', { id: 'asked' }, now.title),
+      now.body(now),
+      h('div.command', {}, command ? [h('small', {}, t('In a terminal')), command] : null),
+      now.error ? h('p.note.bad', { role: 'alert' }, now.error) : null,
+      h('footer', { key: 'buttons' },
+        button(now.run ? t('Cancel') : t('Close'), close),
+        now.run ? h('button', { type: 'submit', class: now.danger ? 'danger' : 'main', disabled: now.busy || Boolean(now.blocked?.(now)) }, now.busy ? t('Working…') : now.button) : null)));
+}
+
+// The confirmation of a destructive action.
+export const typed = (name) => field(t('Type {name} to confirm', { name }), input('typed', { pattern: name.replace(/[.*+?^${}()|[\]\\]/g, '\\$&'), required: true }));
+
+// Run an action without a dialog.
+export async function run(name, all, done) {
+  try {
+    const result = await act(name, all);
+    say(typeof done === 'function' ? done(result) : done);
+  } catch (error) {
+    say(error.message);
+  }
+}

@@ -1,0 +1,32 @@
+// The dialog that sends a message.
+
+import { ask } from './dialog.js';
+import { h } from './dom.js';
+import { act } from './live.js';
+import { address, field, input, say } from './parts.js';
+import { number, t } from './words.js';
+
+export const NAME_PATTERN = '[%\\|a-zA-Z0-9_\\-]+';
+
+export function sendDialog(topic = '', from = {}) {
+  ask({
+    title: topic ? t('Send a message to {topic}', { topic }) : t('Send a message'),
+    button: t('Send'),
+    body: () => [
+      topic ? null : field(t('Topic'), input('topic', { required: true, pattern: NAME_PATTERN }), t('The topic is created if it does not exist.')),
+      field(t('Body'), h('textarea', { name: 'body', rows: 6, spellcheck: 'false', value: from.body ?? '' })),
+      h('div.pair', {},
+        field(t('Tag'), input('tag', { value: from.tag ?? '' })),
+        field(t('Keys'), input('keys', { value: (from.keys ?? []).join(' ') }), t('For searching; separate them with spaces.'))),
+      h('div.pair', {},
+        field(t('Delay'), input('delay', { type: 'number', min: 0, step: 'any' }), t('In seconds. Leave empty to deliver now.')),
+        field(t('Order key'), input('order_key'), t('Messages with the same key keep their order.'))),
+      field(t('Properties'), h('textarea', { name: 'properties', rows: 2, spellcheck: 'false', placeholder: 'NAME=VALUE' }), t('One per line.')),
+    ],
+    run: async (form) => {
+      const done = await act('send', { topic, ...form });
+      const to = form.delay ? address('waiting') : address('messages', '', { topic: done.topic, queue: done.queue, offset: done.offset });
+      say(form.delay ? t('The message is scheduled.') : t('Stored in {queue} at offset {offset}.', { queue: done.queue, offset: number(done.offset) }), { to, text: t('View') });
+    },
+  });
+}

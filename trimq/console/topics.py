@@ -1,0 +1,133 @@
+"""The pages and actions for topics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import itemgetter
+from typing import Any
+
+from trimq.admin.api import Admin
+from trimq.admin.session import in_parallel, optional
+from trimq.admin.topics import TopicInfo
+from trimq.console.arguments import Arguments, Row, integer, matching, needed, paged, queue_text
+from trimq.console.traffic import Traffic, total
+from trimq.errors import BadRequest
+
+__all__ = ["TopicPages"]
+
+_SORT_KEYS: dict[str, Callable[[Row], Any]] = {
+    "name": lambda row: row["name"].lower(),
+    **{name: itemgetter(name) for name in ("messages", "lag", "queues")},
+    "produced": lambda row: row["produced"] or 0,
+    "consumed": lambda row: row["consumed"] or 0,
+    "readers": lambda row: (not row["readers"], row["readers"]),
+    "retention": lambda row: (not any(row["retention"].values()), *row["retention"].values()),
+}
+
+
+class TopicPages:
+    def __init__(self, admin: Admin, traffic: Traffic) -> None:
+        self._admin = admin
+        self._traffic = traffic
+
+    async def topics(self, arguments: Arguments) -> Row:
+        """One page of the topics that match `q`, with the totals of all of them."""
+        now, matches = await self._traffic.current(), matching(arguments)
+        rates = self._traffic.rates()
+        rows = [
+            {
+                "name": name,
+                "queues": info.queues,
+                "perm": info.perm,
+                "retention": _retention(info),
+                "messages": now.totals[name].messages if name in now.totals else 0,
+                "lag": now.lag["topic", name],
+                "readers": now.readers.get(name, []),
+                **rates(("topic", name)),
+            }
+            for name, info in now.topics.items()
+            if (arguments.get("system") or not info.kind) and matches(name)
+        ]
+        totals = {name: total(rows, name) for name in ("messages", "produced", "consumed", "lag", "queues")}
+        return {**paged(rows, arguments, "-messages", _SORT_KEYS), "totals": totals}
+
+    async def topic(self, arguments: Arguments) -> Row:
+        admin, name = self._admin, needed(arguments, "name")
+        queues = await admin.topic_queues(name)
+        listed = (await self._traffic.current()).topics.get(name) if queues else None
+        info, rates = listed or await admin.topic_info(name), self._traffic.rates()
+
+        async def subscription(group: str) -> Row:
+            row: Row = {"group": group, "lag": 0, "since": 0, "members": 0}
+            with optional(group):
+                lag = await admin.lag(group, name)
+                row |= {"lag": lag.messages, "since": lag.oldest_ms}
+                row["members"] = len((await admin.group_members(group)).members)
+            return {**row, "consumed": rates(("subscription", f"{group}\t{name}"))["consumed"]}
+
+        schedules, kept = 0, None
+        with optional("schedules"):
+            schedules = len(await admin.schedules(name))
+        with optional("retention"):
+            config = await admin.replica_config(next(iter(info.brokers)))
+            kept = int(config.get("fileReservedSeconds", 0)) or 3600 * int(config.get("fileReservedTime", 0))
+        return {
+            "name": name,
+            "queues": [
+                {"queue": queue_text(it.queue), "first": it.first, "end": it.end, "last": it.last_ms} for it in queues
+            ],
+            "settings": {"write": _queues_each(info), "perm": info.perm, "type": info.type},
+            "retention": _retention(info),
+            "kept": kept and 1000 * kept,
+            "schedules": schedules,
+            "readers": await in_parallel(await admin.topic_readers(name), subscription),
+            **rates(("topic", name)),
+        }
+
+    async def create_topic(self, arguments: Arguments) -> Row:
+        """With `replace`, an existing topic gets these settings."""
+        name = needed(arguments, "name")
+        if await self._admin.topic_queues(name):
+            if not arguments.get("replace"):
+                raise BadRequest(f"topic {name} already exists", advice="")
+            return await self.update_topic(arguments)
+        queues, perm = integer(arguments, "queues", 1, 65_535, default=8), integer(arguments, "perm", 0, 7, default=6)
+        attributes = f"+message.type={arguments['type']}" if arguments.get("type") else ""
+        await self._admin.put_topic(name, read_queues=queues, write_queues=queues, perm=perm, attributes=attributes)
+        return {"name": name}
+
+    async def update_topic(self, arguments: Arguments) -> Row:
+        """Change what differs, so that replica groups keep their own numbers of queues unless that is edited."""
+        info, kind = await self._admin.topic_info(needed(arguments, "name")), arguments.get("type", "")
+        queues = integer(arguments, "queues", 0, 65_535, default=_queues_each(info))
+        await self._admin.update_topic(
+            info.name,
+            queues=None if queues == _queues_each(info) else queues,
+            perm=integer(arguments, "perm", 0, 7, default=info.perm),
+            attributes="" if kind == info.type else f"+message.type={kind}" if kind else "-message.type",
+        )
+        return {"name": info.name}
+
+    async def set_retention(self, arguments: Arguments) -> None:
+        """An empty `age` or `size` removes that limit."""
+        info = await self._admin.topic_info(needed(arguments, "name"))
+        age = arguments.get("age", "").strip() or (info.retention.age and "off")
+        size = arguments.get("size", "").strip() or (info.retention.queue_size and "off")
+        if age or size:
+            await self._admin.set_retention(info.name, age=age or None, queue_size=size or None)
+
+    async def preview_delete_topic(self, arguments: Arguments) -> Row:
+        details = await self._admin.describe_topic(needed(arguments, "name"))
+        return {"messages": details.messages, "readers": details.readers}
+
+    async def delete_topic(self, arguments: Arguments) -> None:
+        await self._admin.delete_topic(needed(arguments, "name"))
+
+
+def _queues_each(info: TopicInfo) -> int:
+    return next(iter(info.brokers.values())).write_queues
+
+
+def _retention(info: TopicInfo) -> Row:
+    age, size = ("" if each in (None, "-1") else each for each in (info.retention.age, info.retention.queue_size))
+    return {"compacted": info.compacted, "age": age, "size": size}

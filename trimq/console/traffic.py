@@ -1,0 +1,232 @@
+"""The message counts, lag and rates of all topics and consumer groups, read once for all pages.
+
+Every list, total and chart comes from the same `Snapshot`, so they agree. Rates are differences of offsets: a topic's
+end offsets for what is produced, and a group's progress for what is consumed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import trio
+
+from trimq.admin.api import Admin
+from trimq.admin.consumers import Lag, is_internal_group
+from trimq.admin.session import in_parallel, note_gap, optional
+from trimq.admin.topics import TopicInfo, TopicTotal
+from trimq.console.arguments import Arguments, Row, integer
+from trimq.console.feeds import News
+from trimq.console.history import SERIES_MAX, History, Key, Sample
+from trimq.errors import Denied, TrimqError
+from trimq.message.names import is_derived
+
+__all__ = ["CLUSTER", "Snapshot", "Traffic", "total"]
+
+WATCHED_S = 5.0
+IDLE_S = 30.0
+"""Between two snapshots while a browser is open, and while none is."""
+FRESH_S = 4.0
+LIST_S = 20.0
+"""The list of topics is large and rarely changes, so it is reused for this long."""
+READ_S = 15.0
+RATE_S = 30.0
+"""Current rates are means over this time: consumers commit their offsets only every few seconds."""
+CLUSTER: Key = ("cluster", "")
+
+
+@dataclass(slots=True)
+class Snapshot:
+    """The cluster's offsets at one time. `gaps` says why parts are missing, by replica group or subject."""
+
+    at: float
+    topics: Mapping[str, TopicInfo]
+    totals: Mapping[str, TopicTotal]
+    groups: Mapping[str, Lag]
+    gaps: Mapping[str, str]
+    lag: Counter[Key] = field(default_factory=Counter)
+    readers: dict[str, list[str]] = field(default_factory=dict)
+    progress: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """By group and topic, the messages that the group is done with."""
+
+    def __post_init__(self) -> None:
+        for group, lag in self.groups.items():
+            topics = lag.topics
+            self.lag["group", group] = lag.messages
+            for each in lag.queues:
+                if not is_derived(each.queue.topic):
+                    self.progress[group, each.queue.topic] += each.end_offset - each.messages
+            if is_internal_group(group):
+                continue
+            self.lag[CLUSTER] += lag.messages
+            for topic in topics:
+                self.readers.setdefault(topic, []).append(group)
+            for each in lag.queues:
+                topic = each.origin or each.queue.topic
+                self.lag["topic", topics[0] if is_derived(topic) and len(topics) == 1 else topic] += each.messages
+
+
+@dataclass(slots=True)
+class _Interval:
+    """What happened between two complete snapshots. A subscription's key is its group and, after a tab, its topic."""
+
+    seconds: float
+    produced: Counter[Key] = field(default_factory=Counter)
+    consumed: Counter[Key] = field(default_factory=Counter)
+
+
+def _between(before: Snapshot, now: Snapshot) -> _Interval:
+    interval = _Interval(now.at - before.at)
+    for topic, offsets in now.totals.items():
+        earlier = before.totals.get(topic)
+        if (count := offsets.received - (earlier.received if earlier else 0)) > 0:
+            interval.produced["topic", topic] = count
+            interval.produced[CLUSTER] += count if topic in now.topics and not now.topics[topic].kind else 0
+    for (group, topic), done in now.progress.items():
+        interval.produced["group", group] += interval.produced["topic", topic]
+        if (count := done - before.progress.get((group, topic), done)) > 0:
+            keys = [("group", group), ("subscription", f"{group}\t{topic}")]
+            for key in keys if is_internal_group(group) else [*keys, ("topic", topic), CLUSTER]:
+                interval.consumed[key] += count
+    return interval
+
+
+def total(rows: Iterable[Row], name: str) -> float | None:
+    """The sum of a column; None if a value is unknown."""
+    values = [row[name] for row in rows]
+    return None if None in values else sum(values)
+
+
+class Traffic:
+    """One cluster as one account sees it. `run` keeps the history growing while no page asks."""
+
+    def __init__(self, admin: Admin) -> None:
+        self.watched: Callable[[], bool] = lambda: False
+        self.news = News()
+        """Notified when there is a new snapshot, or one is due."""
+        self._admin = admin
+        self._lock = trio.Lock()
+        self._last: Snapshot | None = None
+        self._fresh_until = self._listed_until = float("-inf")
+        self._changes = 0
+        self._baseline: Snapshot | None = None
+        self._recent: deque[_Interval] = deque()
+        self._history: History | None = None
+
+    async def run(self) -> None:
+        while True:
+            with trio.move_on_after(READ_S):
+                try:
+                    await self.current()
+                except TrimqError:  # the pages report it
+                    self._recent.clear()
+            due = trio.current_time() + IDLE_S
+            await trio.sleep(WATCHED_S)
+            while not self.watched() and trio.current_time() < due:  # noqa: ASYNC110
+                await trio.sleep(WATCHED_S)
+
+    def invalidate(self) -> None:
+        """The console has changed something, which the pages should show at once."""
+        self._changes += 1
+        self._fresh_until = self._listed_until = float("-inf")
+        self.news.notify()
+
+    def offsets_moved(self, group: str, topic: str) -> None:
+        """Do not count a reset as consumption."""
+        if self._baseline is not None:
+            self._baseline.progress.pop((group, topic), None)
+
+    async def current(self) -> Snapshot:
+        """A recent snapshot. Its gaps become gaps of the caller's `partial_results`. Raises `TrimqError`."""
+        async with self._lock:
+            if self._last is None or trio.current_time() >= self._fresh_until:
+                began, changes = trio.current_time(), self._changes
+                self._last = await self._read()
+                if changes == self._changes:  # a large cluster is read less often
+                    self._fresh_until = began + min(IDLE_S / 2, max(FRESH_S, 10 * (self._last.at - began)))
+                else:
+                    self._listed_until = float("-inf")
+                self._record(self._last)
+                self.news.notify()
+            for subject, reason in self._last.gaps.items():
+                note_gap(subject, TrimqError(reason, advice=""))
+            return self._last
+
+    async def _read(self) -> Snapshot:
+        admin, last = self._admin, self._last
+        async with admin.session.partial_results() as gaps:
+            totals, groups = await self._totals(), dict[str, Lag]()
+            with optional("lag"):
+                groups = await admin.all_lags()
+            if (
+                last
+                and not last.gaps
+                and trio.current_time() < self._listed_until
+                and totals.keys() <= set(last.topics)
+            ):
+                topics = last.topics
+            else:
+                topics = {each.name: each for each in await admin.list_topics(system=True)}
+                self._listed_until = trio.current_time() + LIST_S
+        return Snapshot(trio.current_time(), topics, totals, groups, gaps)
+
+    async def _totals(self) -> dict[str, TopicTotal]:
+        """An account without the right to monitor the cluster still gets the counts of its own topics."""
+
+        async def of(name: str) -> TopicTotal:
+            queues = await self._admin.topic_queues(name)
+            return TopicTotal(sum(each.messages for each in queues), sum(each.end for each in queues))
+
+        with suppress(Denied):
+            return await self._admin.topic_totals()
+        names = [each.name for each in await self._admin.list_topics()]
+        return dict(zip(names, await in_parallel(names, of), strict=True))
+
+    def _record(self, now: Snapshot) -> None:
+        if now.gaps:  # a missing replica group would look like a drop in lag, and its return like a burst
+            self._recent.clear()
+            return
+        before, self._baseline = self._baseline, now
+        if before is None or now.at <= before.at:
+            return
+        interval = _between(before, now)
+        self._recent.append(interval)
+        while sum(each.seconds for each in self._recent) - self._recent[0].seconds >= RATE_S:
+            self._recent.popleft()
+        keys = dict.fromkeys([CLUSTER, *now.lag, *interval.produced])
+        self._history = self._history or History(before.at)
+        self._history.record(
+            now.at, {it: Sample(interval.produced[it], interval.consumed[it], now.lag[it]) for it in keys}
+        )
+
+    def rates(self) -> Callable[[Key], Row]:
+        """A function from a key to its current `produced` and `consumed` per second; None while they are unknown."""
+        seconds, produced, consumed = 0.0, Counter[Key](), Counter[Key]()
+        for each in self._recent:
+            seconds += each.seconds
+            produced.update(each.produced)
+            consumed.update(each.consumed)
+        if seconds < FRESH_S:
+            return lambda _: {"produced": None, "consumed": None}
+        return lambda key: {"produced": produced[key] / seconds, "consumed": consumed[key] / seconds}
+
+    async def summary(self, _: Arguments) -> Row:
+        """The page data for the whole cluster."""
+        now = await self.current()
+        return {**self.rates()(CLUSTER), "lag": None if now.gaps else now.lag[CLUSTER]}
+
+    async def history(self, arguments: Arguments) -> Row:
+        """The page data for the charts of a `kind` and `name`: points of age in milliseconds, two rates and the lag."""
+        seconds, now = integer(arguments, "seconds", 60, 86_400, default=900), trio.current_time()
+        await self.current()
+        if self._history is None:
+            return {"points": [], "recorded": 0}
+        points = self._history.points((arguments.get("kind", "cluster"), arguments.get("name", "")), now, seconds)
+        if points is None:
+            return {"full": SERIES_MAX}
+        return {
+            "points": [it and [round(1000 * (now - it.at)), *(round(value, 3) for value in it[1:])] for it in points],
+            "recorded": round(1000 * (now - self._history.start)),
+        }
