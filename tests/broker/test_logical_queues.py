@@ -506,3 +506,22 @@ async def test_a_group_that_does_not_know_the_topic_refuses_to_create_it(site: S
     await site.place(C)
     await site.request(C, foreign(7).code, foreign(7).ext, b"7")
     assert await site.read() == [(0, 7)]
+
+
+@simulated
+async def test_an_update_may_name_the_number_of_queues_in_the_cluster(site: Site) -> None:
+    """RocketMQ Streams updates a static topic in that way, at every replica group."""
+
+    async def update(group: str, queues: int, perm: int) -> None:
+        header = CreateTopicHeader(topic="T", read_queue_nums=queues, write_queue_nums=queues, perm=perm)
+        await site.request(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
+
+    await site.place(A, B, B)
+    for group, physical in ((A, 1), (B, 2)):
+        for perm in (4, 6):
+            await update(group, 3, perm)
+            stored = msgspec.json.decode((await site.request(group, RequestCode.GET_TOPIC_CONFIG, {"topic": "T"})).body)
+            assert (stored["perm"], stored["writeQueueNums"]) == (perm, physical)
+        with pytest.raises((BadRequest, BrokerError), match="topic spread"):
+            await update(group, 4, 6)
+    assert await site.send(range(2)) == [0, 1]

@@ -204,10 +204,14 @@ class TopicAdmin(Feature):
 
     def _ops(self, header: CreateTopicHeader, known: Topic | None, who: str) -> list[Op]:
         template = header.topic == names.DEFAULT_TOPIC
+        read, write = header.read_queue_nums, header.write_queue_nums
+        if known is not None and (read, write) == (known.read_count, known.write_count):
+            # No resize. A topic with logical queues counts those of the cluster, and stores how many it has here.
+            read, write = known.read_queues, known.write_queues
         put = self._admission.topic_op(
             header.topic,
-            read_queues=header.read_queue_nums,
-            write_queues=header.write_queue_nums,
+            read_queues=read,
+            write_queues=write,
             # Tools fill in 6 when they change queues. Automatic creation ends by autoCreateTopicEnable alone.
             perm=header.perm | PERM_INHERIT if template else header.perm,
             filter_type=_FILTERS.index(header.topic_filter_type),
