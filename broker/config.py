@@ -29,6 +29,7 @@ from broker.auth.plain_acl import plain_files
 from broker.store.retention import RetentionConfig
 from trimq import typed_values as values
 from trimq.remoting.address_page import page_of
+from trimq.remoting.self_signed import SelfSignedTls
 from trimq.remoting.tls import ServerTls
 from trimq.security_keys import Protection, check_ignored, check_tls
 from trimq.typed_text import Settings, read_settings, real_path
@@ -417,7 +418,6 @@ class BrokerConfig:
     acl_file: str = _key("aclFile", values.text(r".*", "the path of a plain_acl.yml, or of a folder"), "")
     """With aclEnable its accounts are taken over while there are none. Empty: that of ROCKETMQ_HOME/conf."""
     tls_mode: TlsMode = _key("tls.server.mode", values.choice(TlsMode), TlsMode.PERMISSIVE)
-    """What clients may speak, where there is a certificate."""
     tls_certificate: str = _key("tls.server.certPath", values.text(".*", "the path of a PEM file"), "")
     tls_key: str = _key("tls.server.keyPath", values.text(".*", "the path of a PEM file"), "")
     tls_password: str = _key("tls.server.keyPassword", values.hidden(), "")
@@ -540,7 +540,7 @@ class BrokerConfig:
 
     @property
     def tls(self) -> ServerTls | None:
-        """How clients are served in TLS; None: not at all."""
+        """TLS with the configured certificate, if there is one."""
         if not self.tls_certificate or self.tls_mode is TlsMode.DISABLED:
             return None
         return ServerTls(
@@ -550,6 +550,11 @@ class BrokerConfig:
             self.tls_authority,
             self.tls_mode is TlsMode.ENFORCING,
         )
+
+    @property
+    def client_port_tls(self) -> ServerTls | None:
+        """TLS for clients: without a configured certificate, with a generated one."""
+        return None if self.tls_mode is TlsMode.DISABLED else self.tls or SelfSignedTls()
 
     @property
     def peer_tls(self) -> ServerTls | None:

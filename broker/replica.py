@@ -162,9 +162,9 @@ async def open_replica(
             connections_max=env.connections_max,
             address_max=config.connections_per_address,
         )
-        tls = config.tls
-        if tls is not None:
-            tls.context()  # files that cannot be used stop the start
+        if config.tls is not None:
+            config.tls.context()  # files that cannot be used stop the start
+        tls = config.client_port_tls
         grpc = GrpcClients()
         server = RemotingServer(front, limits=limits, tls=tls, grpc=grpc, screen=front.screen)
         gated = _GatedNetwork(ProxiedNetwork(env.network, config.proxy_from), front.opened)

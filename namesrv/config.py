@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from trimq import typed_values as values
 from trimq.remoting.listening import host_of
+from trimq.remoting.self_signed import SelfSignedTls
 from trimq.remoting.tls import ServerTls
 from trimq.security_keys import Protection, check_ignored, check_tls
 from trimq.typed_text import Settings, read_properties, read_settings, real_path
@@ -117,7 +118,7 @@ class NamesrvConfig:
     inner_client_authentication_credentials: Credentials | None = None
     """Brokers have to sign with it, or they are not registered."""
     tls_server_mode: str = "permissive"
-    """What clients may speak, where there is a certificate: `disabled`, `permissive`, or `enforcing`."""
+    """`disabled`, `permissive`, or `enforcing`."""
     tls_server_cert_path: str = ""
     tls_server_key_path: str = ""
     tls_server_trust_cert_path: str = ""
@@ -127,7 +128,7 @@ class NamesrvConfig:
 
     @property
     def tls(self) -> ServerTls | None:
-        """How clients are served in TLS; None: not at all."""
+        """TLS with the configured certificate, if there is one."""
         if not self.tls_server_cert_path or self.tls_server_mode == "disabled":
             return None
         return ServerTls(
@@ -136,6 +137,11 @@ class NamesrvConfig:
             authority=self.tls_server_trust_cert_path,
             required=self.tls_server_mode == "enforcing",
         )
+
+    @property
+    def client_port_tls(self) -> ServerTls | None:
+        """TLS for clients: without a configured certificate, with a generated one."""
+        return None if self.tls_server_mode == "disabled" else self.tls or SelfSignedTls()
 
 
 def _key_of(field: str) -> str:

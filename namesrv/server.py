@@ -200,9 +200,9 @@ async def serve_namesrv(
     await server.load_kv()
     failure: OSError | None = None
     async with open_remoting_client(network) as brokers, trio.open_nursery() as nursery:
-        tls = config.tls
-        if tls is not None:
-            tls.context()  # files that cannot be used stop the start
+        if config.tls is not None:
+            config.tls.context()  # files that cannot be used stop the start
+        tls = config.client_port_tls
         grpc, settings, routing = GrpcClients(), SettingsOnly(), Routing()
         kinds = {
             "QueryRoute": CallKind(pb.QueryRouteRequest, pb.QueryRouteResponse, routing.query),

@@ -53,7 +53,9 @@ def _missing(key: str, value: str, provided: Protection) -> str:
             advice = "client certificates are required by tls.server.trustCertPath, with tls.server.certPath"
         case "tls.enable" | "tls.client.authserver" if is_client:
             met, advice = bool(provided.verifies_servers), "TLS to other servers needs tls.client.trustCertPath"
-        case "tls.enable" | "tls.test.mode.enable":
+        case "tls.test.mode.enable":  # asks for a self-signed certificate, which is the default
+            met, advice = True, ""
+        case "tls.enable":
             met, advice = tls is not None, "TLS needs tls.server.certPath and tls.server.keyPath"
         case "tls.client.certpath" | "tls.client.keypath" | "tls.client.keypassword" if is_client:
             met = tls is not None and value in (tls.certificate, tls.key, tls.password)

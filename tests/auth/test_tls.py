@@ -7,6 +7,7 @@ import socket
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +16,7 @@ import trio
 from click.testing import CliRunner
 
 import trimq
+from broker.config import TlsMode
 from broker.features.admin.http_status import StatusPage, alive
 from broker.server.access import Access
 from namesrv.config import NamesrvConfig, parse
@@ -23,10 +25,12 @@ from tests.remoting.test_server import Echo, read_frames, request
 from tests.support.ports import free_port
 from trimq.cli import main
 from trimq.errors import NoRoute, TrimqError
+from trimq.remoting import self_signed
 from trimq.remoting.server import RemotingServer
 from trimq.remoting.system import TrioNetwork
 from trimq.remoting.tls import ServerTls, client_context, open_tls
 from trimq.remoting.websocket import PORT_OFFSET
+from trimq.standalone import open_standalone, standalone_config
 
 pytestmark = [pytest.mark.trio, pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")]
 
@@ -180,3 +184,56 @@ async def test_pages_speak_tls_as_well(files: Path, tmp_path: Path) -> None:
             assert (await stream.receive_some(1000)).startswith(b"HTTP/1.1 200")
             await stream.aclose()
         nursery.cancel_scope.cancel()
+
+
+def unverified() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+@pytest.fixture
+def no_certificate_yet() -> None:
+    self_signed._generate.cache_clear()
+
+
+@pytest.mark.usefixtures("no_certificate_yet")
+async def test_one_certificate_is_generated_for_the_first_tls_client(caplog: pytest.LogCaptureFixture) -> None:
+    def warnings() -> int:
+        return caplog.text.count("encrypts but does not authenticate")
+
+    async def send(tls: ssl.SSLContext | None) -> None:
+        async with trimq.connect(servers.namesrv, tls=tls) as mq:
+            await mq.send("orders", b"x")
+
+    async with open_standalone(None) as servers:
+        await send(None)
+        assert warnings() == 0
+        async with trio.open_nursery() as nursery:
+            for _ in range(4):
+                nursery.start_soon(send, unverified())
+        assert warnings() == 1
+        with pytest.raises(NoRoute, match=r"self.signed"):
+            await requested(servers.namesrv, True)
+
+
+@pytest.mark.usefixtures("no_certificate_yet")
+async def test_without_openssl_the_log_says_why_tls_fails(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with open_standalone(None) as servers:
+        with monkeypatch.context() as patch:
+            patch.setenv("PATH", str(tmp_path))
+            with pytest.raises(NoRoute):
+                await requested(servers.namesrv, unverified())
+        assert any("openssl did not generate" in vars(each).get("reason", "") for each in caplog.records)
+        assert await requested(servers.namesrv, None) == 1
+        assert await requested(servers.namesrv, unverified()) == 1
+
+
+async def test_disabled_tls_generates_nothing() -> None:
+    async with open_standalone(None, configure=replace(standalone_config(), tls_mode=TlsMode.DISABLED)) as servers:
+        for address in servers:
+            host, _, port = address.partition(":")
+            with pytest.raises(ConnectionError):
+                await open_tls(await TrioNetwork().connect(host, int(port)), unverified(), host)

@@ -140,7 +140,7 @@ BROKER: Mapping[str, Mapping[str, str]] = {
         "aclFile": "a `plain_acl.yml` to import while there are no accounts, or a directory with that file and `acl`. Defaults to `conf` in `ROCKETMQ_HOME`, or the directory of this file",
     },
     "TLS": {
-        "tls.server.mode": "with a certificate: `permissive` accepts TLS and plain text on one port, and `enforcing` only TLS",
+        "tls.server.mode": "`permissive` accepts TLS and plain text on one port, with a [self-signed certificate](security.md#without-a-certificate) if none is set. `enforcing` accepts only TLS, and needs a certificate",
         "tls.server.certPath": "the server's certificate and intermediate certificates, in PEM; reloaded when the file changes",
         "tls.server.keyPath": "its private key, in PEM",
         "tls.server.keyPassword": "the key's password",

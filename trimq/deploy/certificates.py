@@ -10,22 +10,13 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from trimq.errors import BadRequest
+from trimq.remoting.self_signed import NEW_KEY
 
 __all__ = ["VALID_DAYS", "check_host", "is_address", "issue"]
 
 VALID_DAYS = 825
 """The longest validity that macOS accepts."""
 
-_NEW_KEY = (
-    "-newkey",
-    "ec",
-    "-pkeyopt",
-    "ec_paramgen_curve:prime256v1",
-    "-pkeyopt",
-    "ec_param_enc:named_curve",
-    "-nodes",
-)
-"""Every client supports this curve, and a handshake costs a server much less than with RSA."""
 _COMMON_NAME_MAX = 64
 """X.509's limit. Clients verify the alternative name, which has none."""
 _HOST_MAX = 251
@@ -69,7 +60,7 @@ def issue(directory: Path, hosts: list[str]) -> None:
         work = Path(temporary)
         if not authority.exists():
             _openssl(
-                work, "req", "-x509", *_NEW_KEY, "-days", "3650", "-subj", "/CN=trimq certificate authority",
+                work, "req", "-x509", *NEW_KEY, "-days", "3650", "-subj", "/CN=trimq certificate authority",
                 "-addext", "keyUsage=critical,keyCertSign,cRLSign", "-keyout", "key", "-out", "certificate",
             )  # fmt: skip
             _keep(work, authority, authority_key)
@@ -79,7 +70,7 @@ def issue(directory: Path, hosts: list[str]) -> None:
                 f"subjectAltName={'IP' if is_address(host) else 'DNS'}:{host}\n"
                 "extendedKeyUsage=serverAuth,clientAuth\nauthorityKeyIdentifier=keyid\n"
             )
-            _openssl(work, "req", *_NEW_KEY, "-subj", f"/CN={subject}", "-keyout", "key", "-out", "request")
+            _openssl(work, "req", *NEW_KEY, "-subj", f"/CN={subject}", "-keyout", "key", "-out", "request")
             _openssl(
                 work, "x509", "-req", "-in", "request", "-CA", authority, "-CAkey", authority_key, "-CAcreateserial",
                 "-days", str(VALID_DAYS), "-sha256", "-extfile", "extensions", "-out", "certificate",
