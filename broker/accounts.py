@@ -4,7 +4,7 @@
 The model is that of RocketMQ's ACL 2.0, so that its tools show what is there: an account has *policies*, each with a
 resource, actions, addresses and a decision. Of the policies that match, the one with the most exact resource counts,
 and between equals the one that denies. Policies marked `fallback` (`Default` in RocketMQ) count when no other matches.
-Without any match the answer is no. An admin may do everything, and only an admin may change anything but messages.
+Without any match the answer is no. An admin may do everything. Only admins change the cluster or its accounts.
 """
 
 from __future__ import annotations
@@ -19,12 +19,17 @@ from typing import Final
 __all__ = [
     "ALL",
     "CLUSTER",
+    "CREATE",
+    "DELETE",
     "GET",
     "GROUP",
+    "MANAGE",
+    "NAMESPACE",
     "PUB",
     "SEE",
     "SUB",
     "TOPIC",
+    "UPDATE",
     "Account",
     "Login",
     "Policy",
@@ -35,18 +40,24 @@ __all__ = [
 TOPIC: Final = "Topic"
 GROUP: Final = "Group"
 CLUSTER: Final = "Cluster"
+NAMESPACE: Final = "Namespace"
+"""As a resource: the topics and consumer groups named `NAMESPACE%...`."""
 
 ALL: Final = "All"
 PUB: Final = "Pub"
 SUB: Final = "Sub"
 GET: Final = "Get"
 LIST: Final = "List"
-ACTIONS: Final = (ALL, PUB, SUB, GET, LIST)
-"""What a policy can be about. Creating, changing and deleting is for admins."""
+CREATE: Final = "Create"
+UPDATE: Final = "Update"
+DELETE: Final = "Delete"
+MANAGE: Final = (CREATE, UPDATE, DELETE)
+"""A policy has to name these to allow them. Stored policies with `All` were written when only admins had them."""
+ACTIONS: Final = (ALL, PUB, SUB, GET, LIST, *MANAGE)
 SEE: Final = (PUB, SUB, GET, LIST)
 """Who may do one of these may see that there is such a topic or group, and how far it is."""
 
-_RESOURCE: Final = re.compile(r"\*|(Topic|Group|Cluster):([%|\w.-]*\*?)", re.ASCII)
+_RESOURCE: Final = re.compile(r"\*|(Topic|Group|Cluster|Namespace):([%|\w.-]*\*?)", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +81,7 @@ class Policy:
     """`actions` on `resource` from `addresses` are allowed, or denied."""
 
     resource: str
-    """`*`, or `Topic:`, `Group:` or `Cluster:` with a name, `prefix*` or `*`."""
+    """`*`, or `Topic:`, `Group:`, `Namespace:` or `Cluster:` with a name, `prefix*` or `*`."""
     actions: tuple[str, ...]
     addresses: tuple[str, ...] = ()
     """Addresses and networks; none: from anywhere."""
@@ -86,11 +97,14 @@ class Policy:
         found = _RESOURCE.fullmatch(self.resource)
         if found is None or (found[1] and not found[2]):
             raise ValueError(
-                f"{self.resource[:200]!r} is no resource: Topic:NAME, Group:NAME or Cluster:NAME is one, PREFIX* too"
+                f"{self.resource[:200]!r} is no resource: use Topic:, Group:, Namespace: or Cluster: with a name or"
+                " PREFIX*"
             )
+        if found[1] == NAMESPACE and "%" in found[2]:
+            raise ValueError(f"{self.resource[:200]!r} is no resource: a namespace cannot contain %")
         for action in self.actions:
-            if action in ("Create", "Update", "Delete"):
-                raise ValueError(f"{action} needs an admin: make the account one (mqadmin updateUser -t Super)")
+            if action in MANAGE and found[1] == CLUSTER and self.allow:
+                raise ValueError(f"{action} on a cluster needs an admin (mqadmin updateUser -t Super)")
             if action not in ACTIONS:
                 raise ValueError(f"{action[:40]!r} is no action: {', '.join(ACTIONS)} are")
         if not self.actions:
@@ -104,14 +118,20 @@ class Policy:
         if self.resource == "*":
             return 0
         mine, _, pattern = self.resource.partition(":")
-        if mine != kind:
+        if mine == NAMESPACE and kind in (TOPIC, GROUP):
+            namespace, separator, _ = name.partition("%")
+            if not (namespace and separator):
+                return -1
+            pattern = pattern if pattern.endswith("*") else f"{pattern}%*"
+        elif mine != kind:
             return -1
         if pattern.endswith("*"):
             return len(pattern) if name.startswith(pattern[:-1]) else -1
         return 1_000 if name == pattern else -1
 
     def covers(self, action: str, address: str) -> bool:
-        if action not in self.actions and ALL not in self.actions:
+        implied = ALL in self.actions and not (self.allow and action in MANAGE)
+        if action not in self.actions and not implied:
             return False
         return not self.addresses or any(_within(address, each) for each in self.addresses)
 

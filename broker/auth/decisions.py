@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from broker.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account, Policy
+from broker.accounts import CLUSTER, GET, GROUP, MANAGE, NAMESPACE, PUB, SEE, SUB, TOPIC, Account, Policy
 from broker.metadata import retry_topics
 from broker.metadata.retry_topics import RetryOwner, is_retry
 from broker.metadata.tables import Tables
@@ -17,6 +17,8 @@ from trimq.message.names import (
     DLQ_PREFIX,
     QUARANTINE_GROUP,
     is_reserved,
+    is_system_group,
+    is_system_topic,
     owned_by,
     reply_topic,
     retry_topic,
@@ -60,15 +62,26 @@ class Decider:
             return Decision(False, "the quarantine holds messages of all topics, and is for admins")
         decision = _of(None)
         for action in actions:
-            if kind == TOPIC:
+            if action in MANAGE and self._belongs_to_system(kind, name):
+                decision = Decision(False, "only an admin may change what belongs to the system")
+            elif kind == TOPIC:
                 decision = self._topic(account, name, action, address, group)
             elif kind == GROUP and action == SUB and (actions == (SUB,) or name.startswith(REDRIVE_PREFIX)):
                 decision = self._use_group(account, name, address)
+            elif kind == GROUP and action in MANAGE:
+                decision = _of(account.deciding(GROUP, name, action, address))
+                if decision.allowed:  # a group is created and deleted with the retry topic of its name
+                    decision = self._retries(account, retry_topic(name), action, address, "")
             else:
                 decision = _of(account.deciding(kind, self._cluster if kind == CLUSTER else name, action, address))
             if decision.allowed:
                 break
         return decision
+
+    def _belongs_to_system(self, kind: str, name: str) -> bool:
+        if kind == TOPIC:
+            return is_system_topic(name) or name in self._open_topics
+        return kind != GROUP or name == READERS or is_system_group(name)
 
     def _mixes_topics(self, topic: str) -> bool:
         """Whether reading it shows messages of any topic. `*` stands for a request that names no topic."""
@@ -131,6 +144,9 @@ def _names_exactly(policy: Policy | None, topic: str) -> bool:
 def _read_all(account: Account, address: str) -> Decision:
     """Allowed if a policy covers all topics, and no other makes an exception."""
     exceptions = [each.resource.partition(":")[2] for each in account.policies if each.resource.startswith(TOPIC)]
+    exceptions += [
+        f"{each.resource.partition(':')[2]}%" for each in account.policies if each.resource.startswith(NAMESPACE)
+    ]
     decisions = [_of(account.deciding(TOPIC, name, SUB, address)) for name in ("*", *exceptions)]
     denial = next((each for each in decisions if not each.allowed), None)
     return decisions[0] if denial is None else Decision(False, f"it holds messages of all topics, and {denial.reason}")

@@ -12,15 +12,18 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from broker.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC
+from broker.accounts import CLUSTER, CREATE, DELETE, GET, GROUP, MANAGE, PUB, SEE, SUB, TOPIC, UPDATE
 from broker.metadata.retry_topics import subscribed_topic
 from trimq.errors import RecordError
 from trimq.message.batch import iter_batch
 from trimq.message.names import is_derived
 from trimq.message.record import unpack_record
 from trimq.wire.body.atomic import decode_atomic
+from trimq.wire.body.base import decode_body
+from trimq.wire.body.consumer_group import SubscriptionGroupConfig, SubscriptionGroupList
 from trimq.wire.body.heartbeat import CheckClientRequest, HeartbeatData, LockRequest
 from trimq.wire.body.pop import BatchAckRequest, QueryAssignmentRequest
+from trimq.wire.body.topic_config import CreateTopicList
 from trimq.wire.codes import RequestCode as Code
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import ConsumeStatsHeader
@@ -175,6 +178,38 @@ HEARTBEAT: Final[Right] = (Need(GROUP, (SUB,), _heartbeat_groups, True), Need(TO
 LOCK: Final[Right] = (Need(GROUP, (SUB,), _locking_group), Need(TOPIC, (SUB,), _locked_topics, optional=True))
 CHECK: Final[Right] = (Need(TOPIC, (SUB,), _checked_topic), Need(GROUP, (SUB,), _checked_group))
 ASSIGN: Final[Right] = (Need(TOPIC, (SUB,), _assigned_topic), Need(GROUP, (SUB,), _assigned_group))
+
+
+def _configured_topics(command: Command) -> Iterable[str]:
+    return [each.topicName for each in decode_body(command.body, CreateTopicList).topicConfigList]
+
+
+def _configured_group(command: Command) -> Iterable[str]:
+    return [SubscriptionGroupConfig.from_json(command.body).groupName]
+
+
+def _configured_groups(command: Command) -> Iterable[str]:
+    return [each.groupName for each in decode_body(command.body, SubscriptionGroupList).groupConfigList]
+
+
+CREATE_TOPIC: Final[Right] = (Need(TOPIC, (CREATE,), ("topic",)),)
+"""As in RocketMQ, `Create` also allows changing the configuration, since one request does both."""
+CREATE_TOPICS: Final[Right] = (Need(TOPIC, (CREATE,), _configured_topics),)
+CREATE_GROUP: Final[Right] = (Need(GROUP, (CREATE,), _configured_group),)
+CREATE_GROUPS: Final[Right] = (Need(GROUP, (CREATE,), _configured_groups),)
+DELETE_TOPIC: Final[Right] = (Need(TOPIC, (DELETE,), ("topic",)),)
+DELETE_GROUP: Final[Right] = (Need(GROUP, (DELETE,), ("groupName",)),)
+RESET_OFFSETS: Final[Right] = (Need(GROUP, (UPDATE,), ("group",)), Need(TOPIC, (UPDATE,), ("topic",)))
+CLONE_OFFSETS: Final[Right] = (
+    *see_group("srcGroup"),
+    Need(GROUP, (UPDATE,), ("destGroup",)),
+    Need(TOPIC, (UPDATE,), ("topic",)),
+)
+
+
+def is_administrative(right: Right) -> bool:
+    """Whether requests with this right belong in the audit trail."""
+    return right is ADMIN or any(action in MANAGE for need in right for action in need.actions)
 
 
 def _record_topic(command: Command) -> Iterable[str]:

@@ -17,6 +17,7 @@ from typing import Final
 
 import trio
 
+from broker.auth.rights import DELETE_TOPIC
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.peers import Peers
 from broker.hooks import background_task, leader_task
@@ -68,7 +69,7 @@ class TopicRetention(Feature):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {topic} belongs to the system and keeps its messages")
         await self._peers.raise_level(LEVEL_4, "compaction")
 
-    @route(RequestCode.PURGE_TOPIC, destructive=True)
+    @route(RequestCode.PURGE_TOPIC, right=DELETE_TOPIC, destructive=True)
     async def purge(self, request: Request) -> bytes:
         """Code 9023: delete a topic's messages, or those stored before a time. Queues and offsets stay."""
         header = PurgeTopicHeader.from_ext(request.ext)

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from broker.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC, Account, Login
+from broker.accounts import CLUSTER, DELETE, GET, GROUP, MANAGE, PUB, SEE, SUB, TOPIC, Account, Login
 from broker.auth.decisions import Decider
 from broker.auth.rights import ADMIN, INSPECT, OPEN, SET_UP_CODES, TO_CLIENTS, Need, Right
 from broker.log.requests import Refused
@@ -257,6 +257,11 @@ class Access:
                         f"{account.name} may not do this: {decision.reason}. Choose another name for the consumer"
                         " group, or grant the rights on that one too"
                     )
+                if set(need.actions).issubset(MANAGE):
+                    raise _refused(
+                        f"{account.name} may not {need.actions[0].lower()} {need.kind.lower()} {name}"
+                        f" ({decision.reason}): that needs an admin, or a policy that names {need.actions[0]}"
+                    )
                 raise _refused(_explain(account, need, name, address))
 
     # --- connected clients
@@ -315,7 +320,7 @@ class Access:
         return account is not None and self._may(account, kind, name, actions, host_of(request.reply.peer), "")
 
     def require(self, request: Request, action: str, topic: str) -> None:
-        """Raise `Refused` unless the sender of an admitted request may send to (`PUB`) or read (`SUB`) the topic."""
+        """Raise `Refused` unless the sender of an admitted request may do `PUB`, `SUB` or `DELETE` on the topic."""
         peer = request.reply.peer
         if not self.on or peer == OWN:
             return
@@ -323,7 +328,8 @@ class Access:
         group = request.ext.get("group", "")
         if account is None or not self._may(account, TOPIC, topic, (action,), host_of(peer), group):
             name = account.name if account else "nobody"
-            raise _refused(f"{name} may not {'read' if action == SUB else 'send to'} topic {topic}")
+            verb = {PUB: "send to", SUB: "read", DELETE: "delete messages of"}[action]
+            raise _refused(f"{name} may not {verb} topic {topic}")
 
     def may_inspect(self, user: str, secret: str, peer: str) -> bool:
         """Whether this is an account's secret, given as it is, and the account may see the state of the cluster."""

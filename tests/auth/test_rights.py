@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 import pytest
 from trio.testing import MockClock
 
-from broker.accounts import CLUSTER, GET, GROUP, PUB, SEE, SUB, TOPIC
+from broker.accounts import ALL, CLUSTER, CREATE, DELETE, GET, GROUP, PUB, SEE, SUB, TOPIC, UPDATE
 from broker.auth.rights import ADMIN, OPEN, Need, Right
 from tests.auth.test_access import ADMIN as ROOT
 from tests.auth.test_access import make, policy, with_accounts
@@ -43,10 +43,17 @@ HOLDERS = {
     "consumer": [(TOPIC, SUB), (GROUP, SUB)],
     "monitor": [(CLUSTER, GET)],
     "everything": [(kind, action) for kind in (TOPIC, GROUP, CLUSTER) for action in SEE],
+    "holder-of-all": [(kind, ALL) for kind in (TOPIC, GROUP, CLUSTER)],
+    "creator": [(TOPIC, CREATE), (GROUP, CREATE)],
+    "updater": [(TOPIC, UPDATE), (GROUP, UPDATE), (GROUP, GET)],
+    "deleter": [(TOPIC, DELETE), (GROUP, DELETE)],
 }
 """What each account may do: with the topic `t`, the group `g`, the cluster."""
 QUEUE = MQ(topic="t", brokerName="broker-a", queueId=0)
 BODIES = {
+    Code.UPDATE_AND_CREATE_TOPIC_LIST: b'{"topicConfigList": [{"topicName": "t"}]}',
+    Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: b'{"groupName": "g"}',
+    Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: b'{"groupConfigList": [{"groupName": "g"}]}',
     Code.SEND_ATOMIC: encode_atomic([AtomicMessage("t", 0, 0, 0, b"", b"x")]),
     Code.HEART_BEAT: HeartbeatData(
         clientID="c", consumerDataSet=[ConsumerData(groupName="g", subscriptionDataSet=[SubscriptionData.of("t")])]
@@ -71,6 +78,7 @@ def fields(code: int, user: str) -> dict[str, str]:
 
 
 def meets(need: Need, held: list[tuple[str, str]]) -> bool:
+    held = [(kind, each) for kind, action in held for each in (SEE if action == ALL else [action])]
     sees_all = need.actions == SEE and (CLUSTER, GET) in held
     return sees_all or any((need.kind, action) in held for action in need.actions)
 

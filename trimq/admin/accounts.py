@@ -399,7 +399,7 @@ def _restrictions(acl: AclInfo | None, resource: str, lifted: set[str]) -> list[
             if policy.policyType != "Default" and (entry.resource, entry.decision) == (resource, "Deny"):
                 denied = entry.actions or []
                 if lifted and "All" in denied:
-                    denied = ["Pub", "Sub", "Get", "List"]
+                    denied = ["Pub", "Sub", "Get", "List", "Create", "Update", "Delete"]
                 if left := [action for action in denied if action not in lifted]:
                     found.append(replace(entry, actions=left))
     return found

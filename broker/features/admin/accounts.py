@@ -19,7 +19,7 @@ import trio
 
 from broker.accounts import Account, Policy, Secret, merged
 from broker.auth.plain_acl import read_plain_files, updated_policies
-from broker.auth.rights import ACCOUNT_CODES, ADMIN, LOGIN
+from broker.auth.rights import ACCOUNT_CODES, LOGIN, is_administrative
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.peers import Peers
 from broker.hooks import leader_task
@@ -254,9 +254,9 @@ class AccountAdmin(Feature):
         return request.success(body=encode_body(found[:1_000]))
 
     def audited(self, routes: Mapping[int, RequestRoute]) -> dict[int, RequestRoute]:
-        """The same routes, with admins' requests recorded in the audit trail. Account requests record themselves."""
+        """The same routes, with administrative requests in the audit trail. Account requests record themselves."""
         return {
-            code: self._audited(each) if each.right is ADMIN and code not in ACCOUNT_CODES else each
+            code: self._audited(each) if is_administrative(each.right) and code not in ACCOUNT_CODES else each
             for code, each in routes.items()
         }
 

@@ -16,7 +16,17 @@ from typing import TYPE_CHECKING
 import trio
 
 from broker.accounts import GROUP
-from broker.auth.rights import INSPECT, LOGIN, see_group, see_progress
+from broker.auth.rights import (
+    CLONE_OFFSETS,
+    CREATE_GROUP,
+    CREATE_GROUPS,
+    DELETE_GROUP,
+    INSPECT,
+    LOGIN,
+    RESET_OFFSETS,
+    see_group,
+    see_progress,
+)
 from broker.features.consumer_groups import GroupMembers
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.offset_resets import OffsetResets
@@ -66,7 +76,7 @@ class GroupAdmin(Feature):
         super().__init__(replica)
         self._members = members
 
-    @route(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP)
+    @route(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, right=CREATE_GROUP)
     async def put(self, request: Request) -> bytes:
         """Code 200."""
         config = SubscriptionGroupConfig.from_json(request.command.body)
@@ -74,7 +84,7 @@ class GroupAdmin(Feature):
         await self._admission.apply(config_ops(self._admission, config))
         return request.success()
 
-    @route(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST)
+    @route(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, right=CREATE_GROUPS)
     async def put_many(self, request: Request) -> bytes:
         """Code 225: all of them, or none when a name is bad."""
         wanted = decode_body(request.command.body, SubscriptionGroupList).groupConfigList
@@ -105,7 +115,7 @@ class GroupAdmin(Feature):
         """Code 352."""
         return request.success(body=group_config(self._group(request.ext.get("group", ""))).to_json())
 
-    @route(RequestCode.DELETE_SUBSCRIPTIONGROUP, destructive=True)
+    @route(RequestCode.DELETE_SUBSCRIPTIONGROUP, right=DELETE_GROUP, destructive=True)
     async def delete(self, request: Request) -> bytes:
         """Code 207: its pop retries go too. Without `cleanOffset` a group of the same name finds its offsets again."""
         name = request.ext.get("groupName", "")
@@ -217,7 +227,7 @@ class OffsetAdmin(Feature):
         self._reach = reach
         self._resets = resets
 
-    @route(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET)
+    @route(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, right=RESET_OFFSETS)
     async def reset(self, request: Request) -> bytes:
         """Code 222: the answer lists the offsets set."""
         header = ResetOffsetHeader.from_ext(request.ext)
@@ -262,7 +272,7 @@ class OffsetAdmin(Feature):
             return end
         return min(max(await queue.offset_at(header.timestamp), low), end)
 
-    @route(RequestCode.CLONE_GROUP_OFFSET)
+    @route(RequestCode.CLONE_GROUP_OFFSET, right=CLONE_OFFSETS)
     async def clone(self, request: Request) -> bytes:
         """Code 314: the destination continues where the source is, in one topic or in all of the source's."""
         header = CloneOffsetHeader.from_ext(request.ext)

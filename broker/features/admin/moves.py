@@ -26,7 +26,7 @@ from typing import Annotated, Any
 import msgspec
 import trio
 
-from broker.auth.rights import INSPECT
+from broker.auth.rights import CREATE_TOPIC, INSPECT
 from broker.features.consumer_groups import Leases
 from broker.features.cron_schedules import cron_schedules_of
 from broker.features.feature import Feature, ReplicaContext
@@ -137,7 +137,7 @@ class Moves(Feature):
 
     # --- what tools ask for
 
-    @route(RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC)
+    @route(RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC, right=CREATE_TOPIC)
     async def put(self, request: Request) -> bytes:
         """Code 513: the topic as a tool wants this group to have it. Nothing that is stored can be undone by it."""
         header, detail = CreateTopicHeader.from_ext(request.ext), MappingDetail.from_json(request.command.body)

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from broker.accounts import TOPIC
-from broker.auth.rights import INSPECT, LOGIN, SEE_TOPIC
+from broker.accounts import DELETE, TOPIC
+from broker.auth.rights import CREATE_TOPIC, CREATE_TOPICS, DELETE_TOPIC, INSPECT, LOGIN, SEE_TOPIC
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.retention import TopicRetention
 from broker.features.wire_forms import data_version, topic_config
@@ -100,7 +100,7 @@ class TopicAdmin(Feature):
         self._registration = registration
         self._retention = retention
 
-    @route(RequestCode.UPDATE_AND_CREATE_TOPIC)
+    @route(RequestCode.UPDATE_AND_CREATE_TOPIC, right=CREATE_TOPIC)
     async def create(self, request: Request) -> bytes:
         """Code 17. Answered when the topic is applied and the name servers know it (or do not answer in a second)."""
         header = CreateTopicHeader.from_ext(request.ext)
@@ -123,7 +123,7 @@ class TopicAdmin(Feature):
         await self._registration.published()
         return request.success()
 
-    @route(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST)
+    @route(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, right=CREATE_TOPICS)
     async def create_many(self, request: Request) -> bytes:
         """Code 18: all of them, or none when one is refused."""
         wanted = decode_body(request.command.body, CreateTopicList).topicConfigList
@@ -192,6 +192,8 @@ class TopicAdmin(Feature):
         except ConfigError as error:
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
         compacted = _attributes(None, header.attributes).get(CLEANUP_POLICY) == COMPACTION
+        if any(limits):
+            self._access.require(request, DELETE, header.topic)
         if compacted or any(limits):  # before the feature level is raised, which cannot be undone
             self._ops(header, self._admission.view.topic(header.topic.encode()), "")
         if compacted:
@@ -250,7 +252,7 @@ class TopicAdmin(Feature):
                 " now",
             )
 
-    @route(RequestCode.DELETE_TOPIC_IN_BROKER, destructive=True)
+    @route(RequestCode.DELETE_TOPIC_IN_BROKER, right=DELETE_TOPIC, destructive=True)
     async def delete(self, request: Request) -> bytes:
         """Code 215: configuration, queues, subscriptions and pop retries go; deleting what does not exist is fine."""
         header = TopicStatsHeader.from_ext(request.ext)
