@@ -352,6 +352,8 @@ class BrokerConfig:
     """What the other replicas are told. Empty: brokerIP1."""
     metrics_port: int = _key("metricsPort", values.integer(-1, 65535), 0)
     """HTTP /health and /metrics. 0: listenPort + 8; -1: none."""
+    isolate_namespaces: bool = _key("namespaceIsolationEnable", values.boolean(), False)
+    """Store the topics and consumer groups of a gRPC client's namespace as `NAMESPACE%NAME`."""
     web_socket: bool = _key("webSocketEnable", values.boolean(), True)
     """The WebSocket gateway on listenPort + 4: a fixed distance, since clients find it from the address in a route."""
     web_socket_origins: tuple[str, ...] = _key("webSocketAllowedOrigins", values.origins(), ())

@@ -165,7 +165,7 @@ async def open_replica(
         if config.tls is not None:
             config.tls.context()  # files that cannot be used stop the start
         tls = config.client_port_tls
-        grpc = GrpcClients()
+        grpc = GrpcClients(isolate_namespaces=config.isolate_namespaces)
         server = RemotingServer(front, limits=limits, tls=tls, grpc=grpc, screen=front.screen)
         gated = _GatedNetwork(ProxiedNetwork(env.network, config.proxy_from), front.opened)
         port: int = await listeners.start(partial(server.serve, gated, config.bind_address, config.listen_port))

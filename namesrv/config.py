@@ -111,6 +111,8 @@ class NamesrvConfig:
     """Load balancers, whose connections begin with a PROXY header."""
     addresses_by_network: tuple[Rule, ...] = ()
     """What clients of some networks are told instead of a broker's registered address. A trimq extension."""
+    namespace_isolation_enable: bool = False
+    """Look the topics of a gRPC client's namespace up as `NAMESPACE%NAME`."""
     web_socket_enable: bool = True
     """The WebSocket gateway on listenPort + 4, where browsers ask for routes. A trimq extension, as the next one."""
     web_socket_allowed_origins: tuple[str, ...] = ()
@@ -166,6 +168,7 @@ _PARSERS: Mapping[str, Parser] = {
     "proxy_protocol_from": values.networks(),
     "addresses_by_network": RULES,
     "scan_not_active_broker_interval": values.integer(100, 60_000, unit="ms"),
+    "namespace_isolation_enable": values.boolean(),
     "web_socket_enable": values.boolean(),
     "web_socket_allowed_origins": values.origins(),
     "inner_client_authentication_credentials": account("accessKey", "secretKey"),

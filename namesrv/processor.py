@@ -98,6 +98,11 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
+_NAMESPACE_V2 = (
+    "a remoting client's namespaceV2 does not keep its topics and consumer groups apart:"
+    " set its namespace instead, which prefixes their names"
+)
+
 NAME_MAX = 255
 BROKER_ID_MAX = 2**31
 HEARTBEAT_MAX_S = 86_400.0
@@ -335,6 +340,7 @@ class Processor:
     _routes_of: int = -1
     _with_accounts: dict[tuple[str, str], str] = field(default_factory=dict)
     """(Broker name, address) → cluster, of the replicas that registered as having accounts."""
+    _warned_of_namespace: bool = False
 
     def change_kv(self, kv: KVConfig) -> None:
         self.kv = kv
@@ -476,6 +482,12 @@ class Processor:
     def route(self, request: NamesrvRequest) -> bytes:
         header = GetRouteHeader.from_ext(request.command.ext)
         topic, logical = header.topic, header.logical or request.command.is_of_java_5
+        if namespace := request.command.ext.get("ns"):
+            if self.config.namespace_isolation_enable:
+                return response_to(request.command, ResponseCode.NO_PERMISSION, remark=_NAMESPACE_V2)
+            if not self._warned_of_namespace:
+                self._warned_of_namespace = True
+                log.warning("%s", _NAMESPACE_V2, extra={"peer": request.peer, "namespace": namespace[:64]})
         if self._routes_of != self.table.generation:
             self._routes.clear()
             self._routes_of = self.table.generation

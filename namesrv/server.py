@@ -203,7 +203,8 @@ async def serve_namesrv(
         if config.tls is not None:
             config.tls.context()  # files that cannot be used stop the start
         tls = config.client_port_tls
-        grpc, settings, routing = GrpcClients(), SettingsOnly(), Routing()
+        grpc = GrpcClients(isolate_namespaces=config.namespace_isolation_enable)
+        settings, routing = SettingsOnly(), Routing()
         kinds = {
             "QueryRoute": CallKind(pb.QueryRouteRequest, pb.QueryRouteResponse, routing.query),
             "QueryAssignment": CallKind(pb.QueryAssignmentRequest, pb.QueryAssignmentResponse, routing.assign),

@@ -164,6 +164,7 @@ async def open_servers(directory: Path | None, port: int, config: BrokerConfig) 
         bind_address=config.bind_address,
         admin_allow_from=";".join(config.admin_allow),
         proxy_protocol_from=config.proxy_from,
+        namespace_isolation_enable=config.isolate_namespaces,
         web_socket_enable=config.web_socket,
         web_socket_allowed_origins=config.web_socket_origins,
         inner_client_authentication_credentials=config.inner_account,

@@ -75,12 +75,13 @@ class ClientRegistry(Feature):
         """Send the client's settings, unless it has them already."""
         group = self._state.groups.get(declared.subscription.group.name)
         stored = group.settings if group is not None else {}
-        command = respond(
+        settings = respond(
             declared,
             ordered=settings_of(stored).consume_message_orderly,
             policy=retry_policy(stored),
             body_max=self._config.max_message_bytes,
-        ).SerializeToString()
+        )
+        command = client.encode_command(settings)
         if client.telemetry is not None and self._sent.get(client) != command:
             self._sent[client] = command
             client.telemetry.send(command)
@@ -129,7 +130,7 @@ class ClientRegistry(Feature):
             message=received(half, half.topic.decode()),
             transaction_id=transaction_id(header.bname, header.tran_state_table_offset, header.commit_log_offset),
         )
-        client.telemetry.send(pb.TelemetryCommand(recover_orphaned_transaction_command=command).SerializeToString())
+        client.telemetry.send(client.encode_command(pb.TelemetryCommand(recover_orphaned_transaction_command=command)))
 
     def left(self, client: GrpcClient) -> None:
         """A consumer stays a member until its connection ends, or its heartbeats stop."""

@@ -298,3 +298,12 @@ def test_what_is_answered_0_changes_the_routes(code: int) -> None:
 def test_permissions_of_an_unknown_broker_are_not_answered_0(code: int) -> None:
     refused = requested(registered(), code, brokerName="broker-b")
     assert (refused.code, "broker-b" in refused.remark) == (1, True)
+
+
+def test_namespace_v2_is_logged_once_or_refused(caplog: pytest.LogCaptureFixture) -> None:
+    ignoring, isolating = registered(), registered(config=NamesrvConfig(namespace_isolation_enable=True))
+    for _ in range(2):
+        assert requested(ignoring, RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T", ns="live").code == 0
+    assert caplog.text.count("namespaceV2") == 1
+    refused = requested(isolating, RequestCode.GET_ROUTEINFO_BY_TOPIC, topic="T", ns="live")
+    assert (refused.code, "namespaceV2" in refused.remark) == (ResponseCode.NO_PERMISSION, True)

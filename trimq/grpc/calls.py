@@ -24,6 +24,7 @@ from google.protobuf.message import DecodeError, Message
 
 from trimq.errors import BadRequest, ProtocolError
 from trimq.grpc.fields import FIELDS_MAX, has_too_many_fields
+from trimq.grpc.namespaces import Namespaces, localize
 from trimq.grpc.rocketmq_pb2 import Endpoints, TelemetryCommand
 from trimq.grpc.status import Code, Refusal
 from trimq.remoting.grpc_transport import MESSAGE_MAX_BYTES, Call, CallStatus, GrpcConnection
@@ -103,6 +104,7 @@ class Exchange:
     """The opaques of the requests of this step."""
     undelivered: Commands = ()
     """What to ask when the client was gone before it had the answer."""
+    namespace: str = ""
 
     @property
     def left_s(self) -> float:
@@ -132,6 +134,8 @@ class GrpcClient:
         self.credentials: Credentials | None = None
         """Of the call that is being served: what it asks is signed with them."""
         self.telemetry: Call | None = None
+        self.namespace = ""
+        """That of its settings."""
         self.dialled: Endpoints | None = None
         """The address by which it reached this server, if it said so."""
         self.data: Any = None
@@ -146,6 +150,10 @@ class GrpcClient:
     @property
     def lost(self) -> bool:
         return self.closed
+
+    def encode_command(self, command: TelemetryCommand) -> bytes:
+        """For its telemetry stream, with the names of its namespace."""
+        return localize(command, self.namespace).SerializeToString()
 
     def request(self, exchange: Exchange, requests: Sequence[Command]) -> None:
         """Have the requests served, with all others of this pass."""
@@ -201,7 +209,8 @@ _LANGUAGES: Final[Mapping[str, int]] = {NODE: LanguageCode.NODE_JS, "GOLANG": La
 class GrpcClients:
     """All gRPC clients of one server (`grpc_transport.CallService`). `run` has to run."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, isolate_namespaces: bool = False) -> None:
+        self._namespaces = Namespaces(isolated=isolate_namespaces)
         self._pending: dict[GrpcClient, None] = {}
         self._wake = trio.Event()
 
@@ -284,10 +293,11 @@ class GrpcClients:
             return
         try:
             client = self._client(call)
+            namespace = self._namespaces.qualify(request, call.metadata)
         except Refusal as refusal:
             self._respond(call, kind.refused(refusal))
             return
-        call.data = exchange = Exchange(client, call, kind)
+        call.data = exchange = Exchange(client, call, kind, namespace=namespace)
         exchange.steps = kind.steps(exchange, request)
         self.advance(exchange, None)
 
@@ -299,7 +309,11 @@ class GrpcClients:
             client = self._client(call)
             client.telemetry, client.left = call, False
             call.data = client
-            self.telemetry.on_telemetry(client, TelemetryCommand.FromString(message))
+            command = TelemetryCommand.FromString(message)
+            namespace = self._namespaces.qualify(command, call.metadata)
+            if command.HasField("settings"):
+                client.namespace = namespace
+            self.telemetry.on_telemetry(client, command)
         except Refusal as refusal:
             unknown = refusal.status.code in (Code.UNAUTHORIZED, Code.FORBIDDEN)
             call.finish(CallStatus.UNAUTHENTICATED if unknown else CallStatus.INVALID_ARGUMENT, refusal.status.message)
@@ -408,12 +422,12 @@ class GrpcClients:
         if call is None or call.over:
             exchange.client.notify(exchange.undelivered)
         else:
-            self._respond(call, response)
+            self._respond(call, response, exchange.namespace)
 
     @staticmethod
-    def _respond(call: Call, response: Message | Sequence[Message]) -> None:
+    def _respond(call: Call, response: Message | Sequence[Message], namespace: str = "") -> None:
         for message in [response] if isinstance(response, Message) else response:
-            call.send(message.SerializeToString())
+            call.send(localize(message, namespace).SerializeToString())
         call.finish()
 
     def pending(self, client: GrpcClient) -> None:

@@ -66,7 +66,7 @@ class SettingsOnly:
 
     def on_telemetry(self, client: GrpcClient, command: pb.TelemetryCommand) -> None:
         if command.HasField("settings") and client.telemetry is not None:
-            client.telemetry.send(respond(command.settings).SerializeToString())
+            client.telemetry.send(client.encode_command(respond(command.settings)))
 
     def on_request(self, client: GrpcClient, request: Command) -> None:
         """Name servers ask nothing."""
