@@ -1,4 +1,4 @@
-"""Message queries: by key (12) and by position in the log (33). Any replica answers from what it has dispatched.
+"""Message queries: by key or tag (12) and by position in the log (33). Any replica answers from what it has dispatched.
 
 A message is stored at the same position on every replica, so an answer names today's leader as its store host and
 not the one that stored it: RocketMQ's tools send what they ask next of a message to that address, and look for it
@@ -8,19 +8,25 @@ offset id is that of any replica: the answer to 33 says which ones mean this mes
 
 from __future__ import annotations
 
+import re
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from operator import attrgetter
 
 import trio
+from msgspec import structs
 
 from broker.accounts import SUB
 from broker.auth.rights import LOGIN, READ
 from broker.features.feature import Feature, ReplicaContext
 from broker.metadata.ops import key_of
+from broker.metadata.topics import Topic
 from broker.replication.base import NotLeading
 from broker.server.request import Refused, Request
 from broker.server.routes import Needs, route
 from broker.store.errors import StoreError, TierError
 from broker.store.pulls import Found
+from broker.store.tag_search import SCAN_MAX, ScanTooLong, TagSearch
 from trimq.errors import BadRequest, RecordError
 from trimq.message import properties
 from trimq.message.ids import host_bytes, host_text
@@ -30,6 +36,11 @@ from trimq.wire.headers.pull import QueryMessageHeader, QueryMessageResponse, Vi
 
 __all__ = ["QueryProcessor"]
 
+BY_KEY, BY_UNIQUE_ID, BY_TAG = "K", "U", "T"
+_LAST_KEY = re.compile(r"(?P<hour>[0-9]{1,18})@.*@(?P<unique>[^@]*)@(?P<position>[0-9]{1,18})")
+"""The index key that mqadmin prints for a message: its hour, topic, index type, key, unique id and position."""
+HOUR_MS = 3_600_000
+NO_LIMIT = 1 << 62
 UNIQUE_MAX = 32
 RESULTS_MAX = 64
 CANDIDATES_MAX = 512
@@ -96,41 +107,77 @@ class QueryProcessor(Feature):
 
     @route(RequestCode.QUERY_MESSAGE, pool="query", needs=Needs.NOTHING, right=READ)
     async def query(self, request: Request) -> bytes:
-        """Code 12: messages with a key, newest first."""
+        """Code 12: messages with a key, unique id or tag, newest first; with `lastKey`, those after that message."""
         self._check()
         header = QueryMessageHeader.from_ext(request.ext)
+        if header.index_type not in ("", BY_KEY, BY_UNIQUE_ID, BY_TAG):
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"indexType {header.index_type[:20]!r}: use K, U or T")
+        if header.unique_key:
+            header = structs.replace(header, index_type=BY_UNIQUE_ID, max_num=UNIQUE_MAX)
         topic = self._state.topics.get(header.topic.encode())
-        nothing = Refused(ResponseCode.QUERY_NOT_FOUND, "can not find message, maybe time range not correct")
-        if topic is None or not header.key:
-            raise nothing
-        limit = UNIQUE_MAX if header.unique_key else min(max(header.max_num, 1), RESULTS_MAX)
-        positions = await self._store.query_key(
-            topic.tid, header.key.encode(), header.begin_timestamp, header.end_timestamp, CANDIDATES_MAX
-        )
-        found: list[bytes] = []
-        newest: Record | None = None
-        size = 0
-        for position in positions:
-            await trio.lowlevel.checkpoint()
-            read = await self._record(position)
-            if read is None or not _carries(read[1], header):
-                continue
-            raw, record = read
-            if size + len(raw) > BODY_MAX_BYTES and found:
-                break
-            self._show(raw, record)
-            found.append(raw)
-            size += len(raw)
-            if newest is None or record.position > newest.position:
-                newest = record
-            if len(found) >= limit:
-                break
-        if newest is None:
-            raise nothing
+        try:
+            found = await self._search(topic, header) if topic is not None and header.key else []
+        except ScanTooLong:
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"a search by tag examines at most {SCAN_MAX:,} messages: give a shorter time range",
+            ) from None
+        if not found:
+            raise Refused(ResponseCode.QUERY_NOT_FOUND, "can not find message, maybe time range not correct")
+        newest = max((record for _, record in found), key=attrgetter("position"))
         ext = QueryMessageResponse(
             index_last_update_timestamp=newest.store_ms, index_last_update_phyoffset=newest.position
         ).to_ext()
-        return request.success(ext, body=b"".join(found))
+        return request.success(ext, body=b"".join(raw for raw, _ in found))
+
+    async def _search(self, topic: Topic, header: QueryMessageHeader) -> list[tuple[bytes, Record]]:
+        before, end_ms = await self._page_start(topic, header)
+        header = structs.replace(header, end_timestamp=min(header.end_timestamp, end_ms))
+        candidates = self._candidates(topic, header)
+        found: list[tuple[bytes, Record]] = []
+        size = 0
+        for _ in range(CANDIDATES_MAX // RESULTS_MAX):
+            positions = await candidates(before, RESULTS_MAX)
+            for position in positions:
+                await trio.lowlevel.checkpoint()
+                read = await self._record(position)
+                if read is None or not _carries(read[1], header):
+                    continue
+                if (size := size + len(read[0])) > BODY_MAX_BYTES and found:
+                    return found
+                self._show(*read)
+                found.append(read)
+                if len(found) >= min(header.max_num, RESULTS_MAX):
+                    return found
+            if len(positions) < RESULTS_MAX:
+                break
+            before = min(positions)
+        return found
+
+    def _candidates(self, topic: Topic, header: QueryMessageHeader) -> Callable[[int, int], Awaitable[list[int]]]:
+        """A function that returns up to a number of positions below a given one, whose messages may match."""
+        times = header.begin_timestamp, header.end_timestamp
+        if header.index_type == BY_TAG:
+            keys = [key_of(topic.tid, queue) for queue in range(max(topic.read_queues, topic.write_queues))]
+            return TagSearch(self._store, keys, header.key, *times).positions
+        return lambda before, limit: self._store.query_key(topic.tid, header.key.encode(), *times, limit, before)
+
+    async def _page_start(self, topic: Topic, header: QueryMessageHeader) -> tuple[int, int]:
+        """The position and the store time up to which this page is searched. Raises `Refused`.
+
+        Of a message that has expired or belongs to another replica group, only the hour is known.
+        """
+        if not header.last_key:
+            return NO_LIMIT, NO_LIMIT
+        parsed = _LAST_KEY.fullmatch(header.last_key)
+        if parsed is None:
+            raise Refused(ResponseCode.INVALID_PARAMETER, "lastKey: expected HOUR@TOPIC@TYPE@KEY@UNIQUE_ID@POSITION")
+        position, hour_end_ms = int(parsed["position"]), int(parsed["hour"]) + HOUR_MS - 1
+        last = await self._record(position)
+        unique = last and properties.get(last[1].properties, b"UNIQ_KEY")
+        if last is None or not _carries(last[1], header) or (unique and unique != parsed["unique"].encode()):
+            return NO_LIMIT, hour_end_ms
+        return position, NO_LIMIT if topic.compacted else last[1].store_ms  # compaction moves older messages forward
 
     async def _record(self, position: int) -> tuple[bytes, Record] | None:
         """The committed record at a position, or None when there is none (any more)."""
@@ -168,6 +215,8 @@ def _carries(record: Record, header: QueryMessageHeader) -> bool:
     if not header.begin_timestamp <= record.store_ms <= header.end_timestamp:
         return False
     key = header.key.encode()
+    if header.index_type == BY_TAG:
+        return properties.get(record.properties, b"TAGS") == key
     if properties.get(record.properties, b"UNIQ_KEY") == key:
         return True
-    return not header.unique_key and key in (properties.get(record.properties, b"KEYS") or b"").split(b" ")
+    return header.index_type != BY_UNIQUE_ID and key in (properties.get(record.properties, b"KEYS") or b"").split(b" ")

@@ -190,10 +190,12 @@ class KeyIndex:
         """File the keys of one entry, hashed by `key_hash`. Three columns of equal length."""
         self._recent.extend(hashes, seconds, positions)
 
-    async def lookup(self, tid: int, key: bytes, begin_ms: int, end_ms: int, limit: int) -> list[int]:
+    async def lookup(
+        self, tid: int, key: bytes, begin_ms: int, end_ms: int, limit: int, before: int = 1 << 64
+    ) -> list[int]:
         """Log positions of records that may have the key, newest first, stored within [begin, end] (to the second).
 
-        The caller compares the real keys. Raises `IndexDamaged`, `OSError`.
+        Only positions below `before` count. The caller compares the real keys. Raises `IndexDamaged`, `OSError`.
         """
         wanted = key_hash(tid, key)
         begin, end = max(0, begin_ms // 1000), min(max(end_ms, 0) // 1000, 0xFFFFFFFF)
@@ -202,12 +204,15 @@ class KeyIndex:
             found = self._recent.lookup(wanted, begin, end)
             if self._sealing is not None:
                 found += self._sealing.lookup(wanted, begin, end)
+            found = [each for each in found if each < before]
             try:
                 for sealed in reversed(files):
                     if len(found) >= limit:
                         break
                     if sealed.oldest_s <= end and begin <= sealed.newest_s:
-                        found += await self._lookup_sealed(sealed, wanted, begin, end)
+                        found += [
+                            each for each in await self._lookup_sealed(sealed, wanted, begin, end) if each < before
+                        ]
             except FileNotFoundError:
                 if files == self._sealed:
                     raise  # else one was merged or removed while we were reaching for it

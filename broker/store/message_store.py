@@ -404,13 +404,15 @@ class MessageStore:
                     return kept
             raise StoreError(str(error)) from None
 
-    async def query_key(self, tid: int, key: bytes, begin_ms: int, end_ms: int, limit: int) -> list[int]:
+    async def query_key(
+        self, tid: int, key: bytes, begin_ms: int, end_ms: int, limit: int, before: int = 1 << 64
+    ) -> list[int]:
         """Positions of records that may have the key (the caller compares), newest first. Raises `OSError`."""
         try:
-            return await self.keys.lookup(tid, key, begin_ms, end_ms, limit)
+            return await self.keys.lookup(tid, key, begin_ms, end_ms, limit, before)
         except (IndexDamaged, TierDamaged) as error:
             await self._repair_as_os_error(error)
-            return await self.keys.lookup(tid, key, begin_ms, end_ms, limit)
+            return await self.keys.lookup(tid, key, begin_ms, end_ms, limit, before)
 
     async def _repair_as_os_error(self, error: IndexDamaged | TierDamaged) -> None:
         if isinstance(error, TierDamaged) and error.path.startswith(LOG_DIR):

@@ -93,6 +93,10 @@ async def test_consumers_get_the_newest_messages_at_their_offsets(sim: Simulatio
         assert await read(0, filter=Tag("t0 || t3")) == ([3], 6)
         assert await read(0, filter=Sql("n < 3")) == ([1], 6)
         assert await reader.bounds(QUEUE) == (0, 6)
+        by_tag = {"topic": "T", "indexType": "T", "maxNum": "9", "beginTimestamp": "0", "endTimestamp": str(1 << 60)}
+        for tag, code in (("t0", ResponseCode.QUERY_NOT_FOUND), ("t3", ResponseCode.SUCCESS)):
+            query = Command(code=RequestCode.QUERY_MESSAGE, ext={**by_tag, "key": tag})
+            assert (await mq.instance.remoting.invoke(leader(sim).address, query)).code == code
         assert await reader.offset_at(QUEUE, before[4].stored_at) == 4
         async with mq.pop("T", group="popping", start=Start.FIRST) as popping:
             assert [(await anext(popping)).offset for _ in range(4)] == [1, 3, 4, 5]

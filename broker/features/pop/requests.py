@@ -10,8 +10,8 @@ get the same message while the first one holds it, and a handle is worth the sam
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
@@ -56,6 +56,8 @@ __all__ = ["PopProcessor"]
 log = logging.getLogger(__name__)
 
 
+_Header = TypeVar("_Header", PopHeader, NotificationHeader)
+
 HOLD_MAX_S = 30.0
 FORWARDED_HOLD_MAX_S = 10.0
 """Another replica passed the pop on: it waits 15 s for the answer, then it calls the outcome unknown."""
@@ -86,7 +88,7 @@ class PopProcessor(Feature):
         self._check_owner(header)
         wanted = self._filter(header)
         if wanted is None:
-            self._compile_first(request, reply)
+            self._compile_first(request, reply, self.pop)
             return None
         wait = self._wait(request, reply, header.attempt_id, wanted)
         wait.large = header.count_max > 0
@@ -111,7 +113,7 @@ class PopProcessor(Feature):
                 elsewhere.ext = {"pollTime": str(min(header.poll_time, FORWARDED_HOLD_MS))}
                 raise
 
-    def _filter(self, header: PopHeader) -> Selection | None:
+    def _filter(self, header: PopHeader | NotificationHeader) -> Selection | None:
         """What the consumer wants; None when that has to be compiled first. Raises `Refused`."""
         if not header.exp:
             return ALL
@@ -121,8 +123,10 @@ class PopProcessor(Feature):
         except FilterError as error:
             raise parse_failed(error) from None
 
-    def _compile_first(self, request: TypedRequest[PopHeader], reply: ReplyTo) -> None:
-        """For a new SQL92 condition: compile it in a turn of its own, then pop."""
+    def _compile_first(
+        self, request: TypedRequest[_Header], reply: ReplyTo, serve: Callable[[TypedRequest[_Header], ReplyTo], object]
+    ) -> None:
+        """For a new SQL92 condition: compile it in a turn of its own, then `serve` the request."""
         header = request.header
 
         def refuse(why: Refused) -> None:
@@ -131,7 +135,7 @@ class PopProcessor(Feature):
         async def work() -> None:
             try:
                 self._filters.compile(header.exp, header.exp_type)
-                self.pop(request, reply)
+                serve(request, reply)
             except FilterError as error:
                 refuse(parse_failed(error))
             except Refused as refusal:
@@ -144,9 +148,13 @@ class PopProcessor(Feature):
 
     @hot_route(RequestCode.NOTIFICATION, decoder=decode_notification, needs=Needs.ADMITTING, right=CONSUME)
     def notification(self, request: TypedRequest[NotificationHeader], reply: ReplyTo) -> bytes | None:
-        """Code 200054: answered as soon as a pop would find something."""
+        """Code 200054: answered as soon as a pop with this filter would find something, or has a backlog to search."""
         self._check_owner(request.header)
-        wait = self._wait(request, reply, request.header.attempt_id, ALL)
+        wanted = self._filter(request.header)
+        if wanted is None:
+            self._compile_first(request, reply, self.notification)
+            return None
+        wait = self._wait(request, reply, request.header.attempt_id, wanted)
         wait.query_only = True
         check_wait(self._config, self._admission, wait)
         self._attempt(wait, may_hold=True)
@@ -240,7 +248,7 @@ class PopProcessor(Feature):
                 self._revive.adopt(group.gid, queue.key)
 
     def _deliver(self, wait: PopWait, got: Gathered, *, may_hold: bool) -> bool:
-        if not got.count and got.disk is None and got.refusal is None:
+        if not (got.count or got.more) and got.disk is None and got.refusal is None:
             return self._nothing(wait, may_hold=may_hold)
         self.waits.release(wait)
         wait.reply.send(self._responses.something(wait))

@@ -152,6 +152,8 @@ class NotificationHeader(Header, frozen=True, kw_only=True):
     born_time: I64 = 0
     order: bool = False
     attempt_id: str = ""
+    exp_type: str = ""
+    exp: str = ""
     bname: str = ""
 
 
