@@ -23,6 +23,7 @@ import shutil
 import subprocess
 import threading
 import time
+import zlib
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -32,7 +33,7 @@ from typing import Any
 from tests.interop.chromium import NotToBeHad
 from tests.interop.environments import HOME, python_with
 
-__all__ = ["CLIENTS", "GRPC", "Foreign", "Program"]
+__all__ = ["CLIENTS", "GRPC", "Foreign", "Program", "java_program"]
 
 HERE = Path(__file__).parent
 SENDERS = 8
@@ -184,22 +185,27 @@ def _node(driver: str) -> list[str]:
     return [node, str(home / driver)]
 
 
-def _java() -> list[str]:
-    jars = HOME / f"rocketmq-client-java-{JAVA_GRPC_VERSION}"
+def java_program(project: str, main: str) -> list[str]:
+    """The class `main`, from a directory of `tests/interop/java` with one source file and a pom.xml."""
+    home = HERE / "java" / project
+    source = home / f"{main.rpartition('.')[2]}.java"
+    jars = HOME / f"{project}-{zlib.crc32((home / 'pom.xml').read_bytes()):08x}"
     if not shutil.which("java") or not shutil.which("mvn"):
         raise NotToBeHad("there is no Java with Maven on this machine")
     if not jars.exists():
         done = subprocess.run(
             ["mvn", "-q", "-B", "dependency:copy-dependencies", f"-DoutputDirectory={jars}"],
-            cwd=HERE / "java" / "grpc",
+            cwd=home,
             capture_output=True,
             text=True,
         )
         if done.returncode:
             raise NotToBeHad(f"mvn: {done.stdout.strip()[-300:]}")
-    subprocess.run(["javac", "-cp", f"{jars}/*", "-d", jars, HERE / "java" / "grpc" / "Grpc.java"], check=True)
+    compiled = jars / f"{main.replace('.', '/')}.class"
+    if not compiled.exists() or compiled.stat().st_mtime < source.stat().st_mtime:
+        subprocess.run(["javac", "-proc:none", "-cp", f"{jars}/*", "-d", jars, source], check=True)
     frugal = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx256m"]  # eight of them run at once
-    return ["java", *frugal, "-Duser.home=.", "-cp", f"{jars}:{jars}/*", "Grpc"]
+    return ["java", *frugal, "-Duser.home=.", "-Djava.io.tmpdir=.", "-cp", f"{jars}:{jars}/*", main]
 
 
 def _python(requirement: str, driver: str = "cpp_client.py") -> Callable[[], list[str]]:
@@ -219,7 +225,7 @@ GRPC = [
         _python("rocketmq-python-client==5.1.2", "grpc_client.py"),
         deaf="it notices a lost stream after up to 5 minutes",
     ),
-    Foreign("rocketmq-client-java (Java, gRPC)", JAVA_GRPC_VERSION, _java),
+    Foreign("rocketmq-client-java (Java, gRPC)", JAVA_GRPC_VERSION, partial(java_program, "grpc", "Grpc")),
     Foreign("rocketmq-client-nodejs (npm, gRPC)", NODE_GRPC_VERSION, partial(_node, "grpc.js")),
     Foreign(
         "rocketmq-clients/golang (Go, gRPC)",

@@ -147,7 +147,6 @@ func push(config *mq.Config, wanted map[string]*mq.FilterExpression) {
 }
 
 func main() {
-	mq.EnableSsl = false
 	what, topic := os.Args[1], os.Args[3]
 	account := &credentials.SessionCredentials{AccessKey: os.Getenv("TRIMQ_USER"), AccessSecret: os.Getenv("TRIMQ_SECRET")}
 	config := &mq.Config{Endpoint: os.Args[2], Credentials: account}

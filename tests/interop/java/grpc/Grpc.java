@@ -31,7 +31,7 @@ public class Grpc {
   }
 
   static ClientConfiguration configuration(String endpoints) {
-    var made = ClientConfiguration.newBuilder().setEndpoints(endpoints).enableSsl(false);
+    var made = ClientConfiguration.newBuilder().setEndpoints(endpoints);
     var user = System.getenv("TRIMQ_USER");
     if (user != null) {
       made.setCredentialProvider(new StaticSessionCredentialsProvider(user, System.getenv("TRIMQ_SECRET")));

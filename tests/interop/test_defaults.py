@@ -1,0 +1,105 @@
+"""RocketMQ's clients and frameworks with no setting but the address, against servers without a certificate."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.interop.bench import bodies, cluster_for_clients, create_topic, send
+from tests.interop.chromium import NotToBeHad
+from tests.interop.foreign import GRPC, Foreign, Program, java_program
+from tests.interop.table import FAILED, PASSED, Row, record
+from trimq.standalone import BrokerThread
+
+pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
+
+MESSAGES = 100
+WAIT_S = 90
+FEATURE = "send + consume, default settings"
+STARTERS = [
+    Foreign("rocketmq-spring-boot-starter (Java)", "2.3.4", partial(java_program, "spring", "interop.Spring")),
+    Foreign(
+        "rocketmq-v5-client-spring-boot-starter (Java, gRPC)",
+        "2.3.1",
+        partial(java_program, "spring5", "interop.Spring5"),
+    ),
+]
+STREAMS = Foreign("rocketmq-streams (Java)", "1.1.1", partial(java_program, "streams", "interop.WordCount"))
+
+
+def short_name(client: Foreign) -> str:
+    return client.name.split()[0]
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Iterator[Callable[..., Program]]:
+    """Starts a client's program, which is stopped after the test."""
+    with ExitStack() as stack:
+
+        def start(client: Foreign, *arguments: object) -> Program:
+            try:
+                return stack.enter_context(closing(Program(client.command(), tmp_path, *arguments)))
+            except NotToBeHad as error:
+                pytest.skip(str(error))
+
+        yield start
+
+
+@pytest.fixture
+def namesrv() -> Iterator[str]:
+    with BrokerThread() as server:
+        create_topic(server.namesrv, "orders")
+        yield server.namesrv
+
+
+def check_received(client: Foreign, consumer: Program) -> None:
+    wanted = set(bodies(MESSAGES))
+    got = set(consumer.deliveries(wanted, WAIT_S))
+    result = PASSED if got == wanted else FAILED
+    record(
+        Row(
+            client=client.name,
+            version=client.version,
+            feature=FEATURE,
+            result=result,
+            messages=MESSAGES,
+            lost=len(wanted - got),
+        )
+    )
+    assert got == wanted
+
+
+@pytest.mark.parametrize("client", GRPC, ids=short_name)
+def test_a_grpc_client_needs_only_the_endpoint(client: Foreign, namesrv: str, start: Callable[..., Program]) -> None:
+    consumer = start(client, "push" if client.push else "simple", namesrv, "orders", "billing")
+    assert start(client, "send", namesrv, "orders", MESSAGES).until("done", WAIT_S)["failed"] == []
+    check_received(client, consumer)
+
+
+@pytest.mark.parametrize("starter", STARTERS, ids=short_name)
+def test_a_spring_application_sends_and_listens(starter: Foreign, namesrv: str, start: Callable[..., Program]) -> None:
+    application = start(starter, "run", namesrv, MESSAGES)
+    application.until("done", WAIT_S)
+    check_received(starter, application)
+
+
+def test_streams_counts_words_at_its_first_start(tmp_path: Path, start: Callable[..., Program]) -> None:
+    """The job creates static topics and then updates them. With two replica groups, each has half of their queues."""
+    lines = [f"w{number % 7} w{number % 11} all" for number in range(MESSAGES)]
+    counts = Counter(word for line in lines for word in line.split())
+    with cluster_for_clients(tmp_path / "cluster", groups=2) as cluster:
+        create_topic(cluster.namesrv_address, "lines")
+        send(cluster.namesrv_address, "lines", lines)
+        job = start(STREAMS, "run", cluster.namesrv_address)
+        printed = job.deliveries({f"(key={word}, value={count})" for word, count in counts.items()}, WAIT_S)
+    found = {word: int(count) for word, count in re.findall(r"key=(\w+), value=(\d+)", "\n".join(printed))}
+    result = PASSED if found == counts else FAILED
+    feature = "word count at the first start"
+    record(Row(client=STREAMS.name, version=STREAMS.version, feature=feature, result=result, messages=MESSAGES))
+    assert found == counts
