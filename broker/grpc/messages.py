@@ -36,7 +36,7 @@ from trimq.logs import ThrottledLog
 from trimq.message import properties
 from trimq.message.compression import decompress
 from trimq.message.ids import host_text, offset_message_id, parse_offset_message_id
-from trimq.message.names import DEFAULT_TOPIC
+from trimq.message.names import DEFAULT_TOPIC, DLQ_PREFIX
 from trimq.message.record import Record
 from trimq.message.sysflag import COMPRESSED, COMPRESSION_ZLIB, TRANSACTION_PREPARED
 from trimq.wire.body.route import TopicRouteData
@@ -229,9 +229,9 @@ def received(record: Record, topic: str, into: pb.Message | None = None) -> pb.M
         system.trace_context = trace
     if priority := found.get(PRIORITY):
         system.priority = _number(priority, 9)
-    if origin := found.get("DLQ_ORIGIN_TOPIC"):
+    if origin := found.get("DLQ_ORIGIN_TOPIC") or (topic.startswith(DLQ_PREFIX) and found.get("RETRY_TOPIC")):
         system.dead_letter_queue.topic = origin
-        system.dead_letter_queue.message_id = found.get("DLQ_ORIGIN_MESSAGE_ID", "")
+        system.dead_letter_queue.message_id = found.get("DLQ_ORIGIN_MESSAGE_ID", system.message_id)
     for name, value in found.items():
         if name not in _HIDDEN:
             message.user_properties[name] = value

@@ -60,6 +60,8 @@ class TagSearch:
         self._scanned += end - start
         if self._scanned > SCAN_MAX:
             raise ScanTooLong
+        if key in self._store.queues.compacted:
+            return 0, await self._read(key, start, end)
         try:
             words = await self._store.queues.units(key, start, end - start)
         except LookupError:
@@ -68,7 +70,7 @@ class TagSearch:
         return words[0] if words else 0, [position for position, code in pairs if code == self._code]
 
     async def _read(self, key: int, start: int, end: int) -> list[int]:
-        """The same for offsets that have no index entries: they were compacted, or have just expired."""
+        """The same by reading the records, where compaction or retention has outdated the index."""
         positions: list[int] = []
         while start < end:
             found = await self._store.get_from_disk(key, start, end - start, _READ_BYTES, {self._code})

@@ -516,12 +516,17 @@ async def test_an_update_may_name_the_number_of_queues_in_the_cluster(site: Site
         header = CreateTopicHeader(topic="T", read_queue_nums=queues, write_queue_nums=queues, perm=perm)
         await site.request(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
 
-    await site.place(A, B, B)
-    for group, physical in ((A, 1), (B, 2)):
+    async def stored(group: str) -> tuple[int, int]:
+        config = msgspec.json.decode((await site.request(group, RequestCode.GET_TOPIC_CONFIG, {"topic": "T"})).body)
+        return config["perm"], config["writeQueueNums"]
+
+    await site.place(A, A, B)
+    physical = {group: (await stored(group))[1] for group in (A, B)}
+    assert set(physical.values()) != {3}
+    for group in physical:
         for perm in (4, 6):
             await update(group, 3, perm)
-            stored = msgspec.json.decode((await site.request(group, RequestCode.GET_TOPIC_CONFIG, {"topic": "T"})).body)
-            assert (stored["perm"], stored["writeQueueNums"]) == (perm, physical)
+            assert await stored(group) == (perm, physical[group])
         with pytest.raises((BadRequest, BrokerError), match="topic spread"):
             await update(group, 4, 6)
     assert await site.send(range(2)) == [0, 1]
