@@ -11,7 +11,7 @@ A group whose last account was deleted is open on purpose. Its audit trail tells
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 
 import trio
 
@@ -25,7 +25,7 @@ __all__ = ["ClusterAccounts"]
 
 log = logging.getLogger(__name__)
 
-ListEntries = Callable[[Collection[str]], list[CatalogEntry]]
+ListEntries = Callable[[Collection[str]], Awaitable[list[CatalogEntry]]]
 """`Catalog.entries`."""
 
 

@@ -137,7 +137,8 @@ class CatalogCopier(Feature):
             await self._lock.was_locked.wait()
             await trio.sleep(UNLOCK_AFTER_S)
         while self._access.locked:
-            entries = [entry for each in self._lock.neighbour_catalogs().values() if each for entry in each(())]
+            neighbours = filter(None, self._lock.neighbour_catalogs().values())
+            entries = [entry for read in neighbours for entry in await read(())]
             await self._merge([entry for entry in entries if entry.kind == ACCOUNT])
             await trio.sleep(RETRY_S)
 
@@ -244,7 +245,7 @@ class CatalogCopier(Feature):
         may_log_in = login is not None or not self._access.on
         # A neighbour may be a moment behind its leader, which matters for a subscription that was made just now.
         if neighbour is not None and not (topics and address and may_log_in):
-            return neighbour(topics)
+            return await neighbour(topics)
         if not address or (group in neighbours and not may_log_in):
             return None
         reason = "accounts are on, and innerClientAuthenticationCredentials is not set"
@@ -265,7 +266,7 @@ class CatalogCopier(Feature):
         if scope.cancelled_caught:
             return None
         if group in neighbours:
-            return neighbour(topics) if neighbour is not None else None
+            return await neighbour(topics) if neighbour is not None else None
         event = "another replica group's catalog cannot be read: run trimq broker sync"
         log.log(logging.DEBUG if topics else logging.WARNING, event, extra={"from": group, "reason": reason})
         return []
