@@ -72,7 +72,8 @@ from trimq.message.allocation import (
 from trimq.message.retry import Exponential, RetryPolicy
 
 if TYPE_CHECKING:
-    from trimq.blocking.admin import Admin, DeadLetters
+    from trimq.blocking.admin import Admin
+    from trimq.blocking.admin import DeadLetters as DeadLetters
 else:
 
     def __getattr__(name: str) -> object:
@@ -91,7 +92,6 @@ __all__ = [
     "Client",
     "ConsistentHash",
     "DeadLetter",
-    "DeadLetters",
     "Exponential",
     "InvalidBody",
     "Limits",
