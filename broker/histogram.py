@@ -1,19 +1,26 @@
-"""How often a figure was within which bounds: what is measured once per batch, write or tick, for the metrics page."""
+"""Histograms for the metrics page. On the hot path they are updated once per batch, write or tick."""
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import deque
-from dataclasses import dataclass
+from collections import defaultdict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
-__all__ = ["COMMIT_S", "COUNTS", "DISK_S", "LATE_S", "Histogram", "PutTimes", "Timings"]
+__all__ = ["COMMIT_S", "COUNTS", "DISK_S", "LATE_S", "Histogram", "Latencies", "PutTimes", "Timings"]
 
 DISK_S = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
 COMMIT_S = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
 LATE_S = (0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
 COUNTS = (1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1000.0, 5000.0)
+
+# RocketMQ's bounds.
+MESSAGE_BYTES = (1 << 10, 4 << 10, 512 << 10, 1 << 20, 2 << 20, 4 << 20)
+REQUEST_MS = (1, 3, 5, 7, 10, 100, 1_000, 2_000, 3_000, 5_000)
+TRANSACTION_MS = (5_000, 60_000, 600_000, 3_600_000, 43_200_000, 86_400_000)
+DELAY_S = (60, 600, 3_600, 43_200, 86_400)
 
 MARKS = 6
 MEDIAN_OF = 10
@@ -32,9 +39,19 @@ class Histogram:
         self.sum = 0.0
         self._marks: deque[list[int]] = deque(maxlen=MARKS)
 
-    def add(self, value: float) -> None:
-        self.counts[bisect_left(self.bounds, value)] += 1
-        self.sum += value
+    def add(self, value: float, times: int = 1) -> None:
+        self.counts[bisect_left(self.bounds, value)] += times
+        self.sum += value * times
+
+    def add_all(self, values: Sequence[float]) -> None:
+        """Without a step of the interpreter for each value."""
+        ordered, below = sorted(values), 0
+        self.sum += sum(ordered)
+        while below < len(ordered):
+            at = bisect_left(self.bounds, ordered[below])
+            end = bisect_right(ordered, self.bounds[at]) if at < len(self.bounds) else len(ordered)
+            self.counts[at] += end - below
+            below = end
 
     def mark(self) -> None:
         """Called every 10 s, for `median`."""
@@ -63,6 +80,22 @@ class Timings:
     """Messages of such a batch."""
     late: Histogram
     """Seconds by which the process came late to its regular tick."""
+    sizes: Histogram
+    """Bytes of each stored message; leaders only."""
+    sends: Histogram
+    """`commit` in milliseconds, once for each message of the batch."""
+
+
+@dataclass(frozen=True, slots=True)
+class Latencies:
+    """What the features of one replica measure."""
+
+    transactions: Histogram = field(default_factory=lambda: Histogram(TRANSACTION_MS))
+    """Milliseconds from a half message to its commit or rollback."""
+    delays: Histogram = field(default_factory=lambda: Histogram(DELAY_S))
+    """Seconds from the send of a delivered timer message to its due time."""
+    requests: defaultdict[int, Histogram] = field(default_factory=lambda: defaultdict(lambda: Histogram(REQUEST_MS)))
+    """By code, milliseconds of the requests that run in a worker or a task."""
 
 
 TIME_CLASSES: Final = {
@@ -80,6 +113,8 @@ class PutTimes:
         self.longest_ms = 0
         self.commits, self.batches = Histogram(COMMIT_S), Histogram(COUNTS)
         """Seconds from a batch's first message until it was acknowledged, and its messages."""
+        self.sizes, self.sends = Histogram(MESSAGE_BYTES), Histogram(REQUEST_MS)
+        """See `Timings`."""
         self._minute = 0
         self._counts = self._before = [0] * len(_BOUNDS)
 
@@ -87,6 +122,7 @@ class PutTimes:
         """One batch: its messages, and milliseconds since it was opened."""
         self.commits.add(took_ms / 1000)
         self.batches.add(count)
+        self.sends.add(took_ms, count)
         self._turn(now_ms)
         self._counts[bisect_right(_BOUNDS, took_ms)] += count
         self.longest_ms = max(self.longest_ms, took_ms)

@@ -67,6 +67,7 @@ from broker.features.retention import DiskReserve, TopicRetention
 from broker.features.send import AtomicProcessor, SendProcessor
 from broker.features.send_back import SendBackProcessor
 from broker.features.statistics import Statistics
+from broker.features.store_metrics import StoreMetrics
 from broker.features.timer import TimerProcessor, TimerService
 from broker.features.transactions import Deferral, TransactionChecks, TransactionProcessor
 from broker.features.transit import TransitForwarder
@@ -276,13 +277,15 @@ class Wiring:
             defer=Deferral(replica, router).defer,
             spend_credit=add(Compaction(replica)).spend,
         )
-        timers = add(TimerProcessor(replica, add(TimerService(replica, wheel))))
+        timers = add(TimerService(replica, wheel))
+        recalls = add(TimerProcessor(replica, timers))
         add(AtomicProcessor(replica, pipeline))
         add(CronSchedules(replica, pipeline, peers))
         add(ReplyProcessor(replica, pipeline, reach, lambda: self.address))
         return _Producing(
             pipeline=pipeline,
-            sends=add(SendProcessor(replica, pipeline, timers.cancel_by_send)),
+            sends=add(SendProcessor(replica, pipeline, recalls.cancel_by_send)),
+            timers=timers,
             delay_levels=add(DelayLevels(replica)),
             transactions=add(TransactionProcessor(replica, router, add(TransactionChecks(replica, reach)))),
         )
@@ -343,9 +346,15 @@ class Wiring:
             counters=replica.counters,
             rates=rates,
             timings=Timings(
-                disk=replicator.disk_writes, commit=put_times.commits, batch=put_times.batches, late=replicator.late
+                disk=replicator.disk_writes,
+                commit=put_times.commits,
+                batch=put_times.batches,
+                late=replicator.late,
+                sizes=put_times.sizes,
+                sends=put_times.sends,
             ),
-            lag=self._add(ConsumerLag(replica, backlog)),
+            lag=self._add(ConsumerLag(replica, backlog, consuming.commits.pulled_to)),
+            stored=self._add(StoreMetrics(replica, producing.timers)),
             logical_topics=replica.queues.count_logical,
             clients=replica.clients,
             holds=consuming.holds,
@@ -427,6 +436,7 @@ class _Producing:
 
     pipeline: Pipeline
     sends: SendProcessor
+    timers: TimerService
     delay_levels: DelayLevels
     transactions: TransactionProcessor
 

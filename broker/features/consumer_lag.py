@@ -8,7 +8,7 @@ memory when the task is late: a disk that hangs must not take the metrics that s
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -48,24 +48,48 @@ class _Unread(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Lag:
-    labels: dict[str, str]
+class _Span:
+    """The messages from some offset of each queue to its end."""
+
     unread: Sequence[_Unread]
-    messages: int
     age_ms: int | None
-    """None, as of `size`: not known yet."""
+    """Of the oldest. None, as of `size`: not known yet."""
     size: int | None
 
     @classmethod
-    def of(cls, labels: dict[str, str], rows: Sequence[QueueBacklog]) -> _Lag:
-        messages, unread = sum(row.pending for row in rows), list[_Unread]()
-        for row in [each for each in rows if each.oldest < each.end]:
-            oldest, tail = row.queue.stored_at(row.oldest), row.queue.tail
-            if oldest is None or oldest[0] != tail.key:  # of what lies before a move only the number is known
-                return cls(labels, (), messages, None, None)
-            unread.append(_Unread(*oldest, tail.bounds()[1]))
+    def of(cls, starts: Iterable[tuple[QueueBacklog, int]]) -> _Span:
+        unread = list[_Unread]()
+        for row, start in starts:
+            if start < row.end:
+                oldest, tail = row.queue.stored_at(start), row.queue.tail
+                if oldest is None or oldest[0] != tail.key:  # of what lies before a move only the number is known
+                    return cls((), None, None)
+                unread.append(_Unread(*oldest, tail.bounds()[1]))
         known = None if unread else 0
-        return cls(labels, unread, messages, known, known)
+        return cls(unread, known, known)
+
+
+@dataclass(slots=True)
+class _Lag:
+    labels: dict[str, str]
+    messages: int
+    in_flight: int
+    unfinished: _Span
+    ready: _Span
+    """Not delivered yet."""
+
+    @classmethod
+    def of(cls, labels: dict[str, str], rows: Sequence[tuple[QueueBacklog, int]]) -> _Lag:
+        """Each row comes with the offset up to which its queue was pulled."""
+        in_flight, ready = 0, list[tuple[QueueBacklog, int]]()
+        for row, pulled in rows:
+            delivered = min(row.pending, row.leased + max(0, pulled - max(row.delivered, row.oldest)))
+            in_flight += delivered
+            if delivered < row.pending:
+                ready.append((row, max(row.oldest, row.delivered, pulled)))
+        unfinished = _Span.of((row, row.oldest) for row, _ in rows)
+        messages = sum(row.pending for row, _ in rows)
+        return cls(labels, messages, in_flight, unfinished, _Span.of(ready) if in_flight else unfinished)
 
 
 @dataclass(slots=True)
@@ -78,8 +102,10 @@ class _Scrape:
 class ConsumerLag(Feature):
     """One per replica."""
 
-    def __init__(self, replica: ReplicaContext, backlog: Backlog) -> None:
+    def __init__(self, replica: ReplicaContext, backlog: Backlog, pulled_to: Callable[[str, str, int], int]) -> None:
+        """`pulled_to`: up to which offset a group's members have the messages of a topic's queue."""
         super().__init__(replica)
+        self._pulled_to = pulled_to
         self._backlog = backlog
         self._invoke, self._requested = trio.open_memory_channel[_Scrape](PAGES_MAX)
         self._known: dict[tuple[object, ...], int] = {}
@@ -106,18 +132,36 @@ class ConsumerLag(Feature):
                 "trimq_consumer_lag_bytes",
                 "gauge",
                 "Stored size of the messages that a consumer group has not finished.",
-                [(lag.labels, lag.size) for lag in reported if lag.size is not None],
+                [(lag.labels, size) for lag in reported if (size := lag.unfinished.size) is not None],
             ),
             Family(
                 "rocketmq_consumer_lag_latency_milliseconds",
                 "gauge",
                 "Age of the oldest message that a consumer group has not finished.",
-                [(lag.labels, lag.age_ms) for lag in reported if lag.age_ms is not None],
+                [(lag.labels, age_ms) for lag in reported if (age_ms := lag.unfinished.age_ms) is not None],
+            ),
+            Family(
+                "rocketmq_consumer_inflight_messages",
+                "gauge",
+                "Messages that were delivered to a consumer group and are not finished.",
+                [(lag.labels, lag.in_flight) for lag in reported],
+            ),
+            Family(
+                "rocketmq_consumer_ready_messages",
+                "gauge",
+                "Messages that were not delivered to a consumer group yet.",
+                [(lag.labels, lag.messages - lag.in_flight) for lag in reported],
+            ),
+            Family(
+                "rocketmq_consumer_queueing_latency_milliseconds",
+                "gauge",
+                "Age of the oldest message that was not delivered to a consumer group yet.",
+                [(lag.labels, age_ms) for lag in reported if (age_ms := lag.ready.age_ms) is not None],
             ),
             gauge(
                 "trimq_series_left_out",
                 f"Lags beyond the {SERIES_MAX} largest, and those whose age or size was not read in time.",
-                len(lags) - sum(None not in (lag.age_ms, lag.size) for lag in reported),
+                len(lags) - sum(None not in (lag.unfinished.age_ms, lag.unfinished.size) for lag in reported),
             ),
         ]
 
@@ -134,9 +178,12 @@ class ConsumerLag(Feature):
                     "is_retry": str(is_retry(topic.name)).lower(),
                     "is_system": str(is_system_group(group.name) or is_system_topic(topic.name)).lower(),
                 }
-                rows = await self._backlog.of(group, topic, budget)
+                rows = [
+                    (row, self._pulled_to(group.name, topic.name, row.queue.number))
+                    for row in await self._backlog.of(group, topic, budget)
+                ]
                 if queues_of:
-                    lags += [_Lag.of({**labels, "queue_id": str(row.queue.number)}, [row]) for row in rows]
+                    lags += [_Lag.of({**labels, "queue_id": str(row[0].queue.number)}, [row]) for row in rows]
                 else:
                     lags.append(_Lag.of(labels, rows))
                 await self._share(len(rows))
@@ -149,21 +196,22 @@ class ConsumerLag(Feature):
         async for scrape in self._requested:
             with suppress(Refused, StoreError, OSError):
                 scrape.lags = await self._lags(scrape.queues_of, await self._backlog.begin())
-                await self._read_details([lag for lag in scrape.lags[:SERIES_MAX] if lag.unread])
+                await self._read_details(scrape.lags[:SERIES_MAX])
             scrape.done.set()
 
     async def _read_details(self, lags: Sequence[_Lag]) -> None:
         """Ages first, since alerts go by them."""
         now_ms = self._clock.wall_ms()
-        for lag in lags:
+        unfinished = [lag.unfinished for lag in lags if lag.unfinished.unread]
+        for span in [*unfinished, *(lag.ready for lag in lags if lag.in_flight and lag.ready.unread)]:
             with suppress(LookupError, StoreError, OSError):  # deleted meanwhile, or damaged
                 # Store times rise with the position in the log, so one record tells.
-                _, oldest = min([(await self._once(self._position, *each[:2]), each) for each in lag.unread])
+                _, oldest = min([(await self._once(self._position, *each[:2]), each) for each in span.unread])
                 if stored_ms := await self._once(self._store.store_time, oldest.key, oldest.start):
-                    lag.age_ms = max(0, now_ms - stored_ms)
-        for lag in lags:
+                    span.age_ms = max(0, now_ms - stored_ms)
+        for span in unfinished:
             with suppress(LookupError, StoreError, OSError):
-                lag.size = sum([await self._once(self._store.queues.size, *each) for each in lag.unread])
+                span.size = sum([await self._once(self._store.queues.size, *each) for each in span.unread])
 
     async def _position(self, key: int, offset: int) -> int:
         if self._store.queues.in_block(key, offset):

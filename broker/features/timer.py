@@ -75,7 +75,7 @@ from trimq.wire.headers.transaction import (
     read_handle,
 )
 
-__all__ = ["OpenSlot", "TimerProcessor", "TimerService"]
+__all__ = ["UNIT_WORDS", "OpenSlot", "TimerProcessor", "TimerService"]
 
 
 log = logging.getLogger(__name__)
@@ -351,6 +351,8 @@ class TimerService(DeliveryLoop):
             slot.put_back(places)
             return False
         self._counters.timers_delivered += count
+        dues = {offset: due for due, offset in places}
+        self._counters.latencies.delays.add_all([max(0, dues[it.queue_offset] - it.born_ms) / 1000 for it in waiting])
         return True
 
     async def _read(self, queue: int, slot: OpenSlot, offsets: Sequence[int]) -> list[Record]:

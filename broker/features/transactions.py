@@ -36,6 +36,7 @@ from functools import partial
 from itertools import groupby, islice, takewhile
 
 import trio
+from msgspec import Struct
 
 from broker.accounts import PUB
 from broker.auth.rights import INSPECT, LOGIN
@@ -419,6 +420,15 @@ class TransactionChecks(Feature):
         return self._state.transactions.oldest_position()
 
 
+class _Commit(Struct):
+    """A commit that is accepted and not stored yet."""
+
+    message: PutMessage
+    request: Request
+    topic: str
+    half_stored_ms: int
+
+
 class TransactionProcessor(Feature):
     """Ends transactions. Register it for a ready leader."""
 
@@ -426,7 +436,7 @@ class TransactionProcessor(Feature):
         super().__init__(replica)
         self._placing = placing
         self._checks = checks
-        self._commits: dict[int, tuple[PutMessage, Request, str]] = {}
+        self._commits: dict[int, _Commit] = {}
         """Half offset → message, request and topic of an accepted commit. Empty at every `await`."""
 
     @route(RequestCode.END_TRANSACTION, pool="client", right=LOGIN)
@@ -470,7 +480,7 @@ class TransactionProcessor(Feature):
                         left.append(request)
                 except Exception:
                     left.append(request)
-            waiting = [request for _, request, _ in self._commits.values()]
+            waiting = [each.request for each in self._commits.values()]
             try:
                 self._store_commits()
             except Exception:
@@ -568,6 +578,11 @@ class TransactionProcessor(Feature):
     def _rollback(self, half: Record, request: Request) -> None:
         self._admission.put_batch([], request.later(request.success()), ops=[HalfEnd(half.queue_offset, End.ROLLBACK)])
         self._counters.add("transactions_rolled_back", 1, _real_topic(half))
+        self._note_ended([half.store_ms])
+
+    def _note_ended(self, stored_ms: Sequence[int]) -> None:
+        now_ms = self._admission.log_time()
+        self._counters.latencies.transactions.add_all([now_ms - each for each in stored_ms])
 
     def _commit(self, half: Record, request: Request) -> None:
         message, view = committed(half), self._admission.view
@@ -581,17 +596,19 @@ class TransactionProcessor(Feature):
         if message.topic == TRANSIT_TOPIC.encode():  # the response names no place: another replica group assigns it
             self._admission.put_batch([message], request.later(request.success()), ops=[HalfEnd(offset, End.COMMIT)])
             self._counters.add("transactions_committed", 1, topic)
+            self._note_ended([half.store_ms])
         else:
             message.mark = partial(HalfEnd, offset, End.COMMIT)
-            self._commits[offset] = message, request, topic
+            self._commits[offset] = _Commit(message, request, topic, half.store_ms)
 
     def _store_commits(self) -> None:
         """Store the accepted commits in one entry, or none of them. Raises as `Sends.put_each` does."""
         commits, self._commits = self._commits.values(), {}
         if commits:
-            self._admission.sends.put_each([(message, request.later()) for message, request, _ in commits])
-            for topic, same in groupby(topic for _, _, topic in commits):
+            self._admission.sends.put_each([(each.message, each.request.later()) for each in commits])
+            for topic, same in groupby([each.topic for each in commits]):
                 self._counters.add("transactions_committed", len(list(same)), topic)
+            self._note_ended([each.half_stored_ms for each in commits])
 
     @route(RequestCode.LIST_TRANSACTIONS, pool="query", right=INSPECT)
     async def undecided(self, request: Request) -> bytes:

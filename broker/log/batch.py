@@ -464,6 +464,7 @@ class PendingBatches:
             batch.settled = True
             if batch.records:
                 self._put_times.add(len(batch.records), now - batch.opened_ms, now)
+                self._put_times.sizes.add_all(list(map(len, batch.records)))
             if batch.index > self._state.applied_index:
                 self._settled.append(batch)
                 return

@@ -52,6 +52,8 @@ class QueueBacklog(NamedTuple):
     """The messages to process, including those in flight and delayed retries."""
     oldest: int
     """The offset of the first of them that is in the queue; `end` if there is none."""
+    leased: int
+    """Those of them that are popped and not acknowledged."""
 
 
 class Unprocessed(NamedTuple):
@@ -220,7 +222,13 @@ class Backlog:
             unread = await self._counts.count(group.name, queue, wanted, delivered, end, budget)
         oldest = in_flight[0] if in_flight else unread.first
         return QueueBacklog(
-            queue, min([offset, *in_flight[:1]]), delivered, end, len(in_flight) + unread.messages, oldest
+            queue,
+            min([offset, *in_flight[:1]]),
+            delivered,
+            end,
+            len(in_flight) + unread.messages,
+            oldest,
+            len(in_flight),
         )
 
     def _redriven(self, group: GroupInfo, queue: Queue) -> list[int]:

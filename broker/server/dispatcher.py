@@ -406,6 +406,7 @@ class Dispatcher(Component):
         return await handler(request)
 
     async def _respond_slowly(self, work: Awaitable[bytes | None], request: Request, limit_s: float) -> bytes | None:
+        began = trio.current_time()
         try:
             with trio.fail_after(limit_s):
                 return await work
@@ -432,6 +433,8 @@ class Dispatcher(Component):
             # The top of a task: one request must not end the others. What broke the group ends it elsewhere.
             log.exception("request failed", extra={"code": request.command.code, "peer": request.reply.peer})
             return request.respond(ResponseCode.SYSTEM_ERROR, f"{type(error).__name__}: {error}")
+        finally:
+            self._counters.latencies.requests[request.command.code].add((trio.current_time() - began) * 1000)
 
     async def _until_ready(self) -> None:
         replicator = self._replicator

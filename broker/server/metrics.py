@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
-from broker.histogram import Histogram
+from broker.histogram import Histogram, Latencies
 from trimq.message.names import is_system_group, is_system_topic
 
 __all__ = ["LABELLED_MAX", "SAMPLE_S", "Counters", "Family", "Rates", "counted", "gauge", "histogram", "text_lines"]
@@ -69,6 +69,7 @@ class Counters:
 
     by_topic: dict[str, dict[tuple[str, str], int]] = field(default_factory=dict)
     """Counter → (topic, consumer group) → its share."""
+    latencies: Latencies = field(default_factory=Latencies, compare=False)
 
     def add(self, name: str, count: int, topic: str, group: str = "") -> None:
         """Count what RocketMQ tells by topic, or by topic and consumer group. Once per request or run."""
@@ -220,14 +221,16 @@ _PART: Final = "\0"
 """In the place of a label: what a histogram's series adds to the name."""
 
 
-def histogram(name: str, help: str, found: Histogram) -> Family:
-    """How often it was up to each bound."""
+def histogram(name: str, help: str, found: Histogram | Iterable[tuple[Mapping[str, str], Histogram]]) -> Family:
+    """One histogram, or several with their labels."""
     samples: list[tuple[Mapping[str, str], float]] = []
-    total = 0
-    for bound, count in zip((*map(str, found.bounds), "+Inf"), found.counts, strict=True):
-        total += count
-        samples.append(({_PART: "_bucket", "le": bound}, total))
-    return Family(name, "histogram", help, [*samples, ({_PART: "_sum"}, found.sum), ({_PART: "_count"}, total)])
+    for labels, each in [({}, found)] if isinstance(found, Histogram) else found:
+        total = 0
+        for bound, count in zip((*map(str, each.bounds), "+Inf"), each.counts, strict=True):
+            total += count
+            samples.append(({**labels, _PART: "_bucket", "le": bound}, total))
+        samples += ({**labels, _PART: "_sum"}, each.sum), ({**labels, _PART: "_count"}, total)
+    return Family(name, "histogram", help, samples)
 
 
 def text_lines(labels: Mapping[str, str], families: Iterable[Family]) -> Iterator[str]:

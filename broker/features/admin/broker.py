@@ -29,6 +29,7 @@ from broker.features.live_config import LiveConfig, check
 from broker.features.long_poll import HoldTable
 from broker.features.registration import create_system_topics, resized_template
 from broker.features.statistics import Statistics
+from broker.features.store_metrics import StoreMetrics
 from broker.features.wire_forms import data_version
 from broker.histogram import Timings
 from broker.hooks import Component
@@ -97,6 +98,7 @@ class Parts:
     rates: Rates
     timings: Timings
     lag: ConsumerLag
+    stored: StoreMetrics
     holds: HoldTable
     members: GroupMembers
     clients: ClientTable

@@ -23,7 +23,7 @@ import trio
 from msgspec import to_builtins
 
 from broker.features.admin.broker import Parts, group_status
-from broker.histogram import Timings
+from broker.histogram import Histogram, Latencies, Timings
 from broker.replication.base import Replicator
 from broker.replication.readiness import CAUGHT_UP_BYTES, why_not_ready
 from broker.server.access import Access
@@ -31,6 +31,8 @@ from broker.server.metrics import LABELLED_MAX, Family, counted, gauge, histogra
 from trimq.env import BROKEN, Network, Stream, TaskStatus
 from trimq.remoting.tls import ServerTls
 from trimq.remoting.unknown_protocols import FirstBytes, sniff
+from trimq.wire.codes import RequestCode, code_name
+from trimq.wire.requests import SEND_CODES
 
 __all__ = ["Page", "StatusPage", "alive", "make_pages", "serve_pages"]
 
@@ -193,12 +195,17 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
             *_of_tier(parts),
             *_of_clients(parts),
             *_timings(parts.timings),
+            *_latencies(parts.timings, parts.counters.latencies),
             *more(),
             *_of_others(replicator),
             *_of_group(parts),
-            *await parts.lag.families(),
         ]
-        return await written(families)
+        # Side by side, since each may wait for its timeout.
+        lags, stored = list[Family](), list[Family]()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(_collect, parts.lag.families, lags)
+            nursery.start_soon(_collect, parts.stored.families, stored)
+        return await written([*families, *lags, *stored])
 
     async def queues(query: Query) -> tuple[int, str, bytes]:
         if "topic" not in query:
@@ -206,6 +213,10 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
         return await written(await parts.lag.families(query["topic"]))
 
     return {"/health": health, "/livez": alive, "/readyz": ready, "/metrics": metrics, "/metrics/queues": queues}
+
+
+async def _collect(source: Callable[[], Awaitable[list[Family]]], into: list[Family]) -> None:
+    into += await source()
 
 
 def _of_tier(parts: Parts) -> list[Family]:
@@ -311,6 +322,39 @@ def _timings(timings: Timings) -> list[Family]:
         histogram("trimq_commit_seconds", "From a batch's first message until it was acknowledged.", timings.commit),
         histogram("trimq_batch_messages", "Messages of such a batch.", timings.batch),
         histogram("trimq_loop_late_seconds", "By how much the process came late to its regular tick.", timings.late),
+    ]
+
+
+def _latencies(timings: Timings, latencies: Latencies) -> list[Family]:
+    """RocketMQ's histograms."""
+
+    def of(code: int) -> list[tuple[Mapping[str, str], Histogram]]:
+        return [({}, latencies.requests[code])] if code in latencies.requests else []
+
+    requests = {code_name(code).lower(): found for code, found in latencies.requests.items() if code not in SEND_CODES}
+    return [
+        histogram("rocketmq_message_size", "Bytes of a stored message.", timings.sizes),
+        histogram(
+            "rocketmq_rpc_latency_milliseconds",
+            "Time to serve a request; pulls, pops and single acknowledgements are not timed.",
+            [({"request_code": name}, found) for name, found in {**requests, "send_message": timings.sends}.items()],
+        ),
+        histogram(
+            "rocketmq_topic_create_execution_time_milliseconds",
+            "Time to create or change a topic.",
+            of(RequestCode.UPDATE_AND_CREATE_TOPIC),
+        ),
+        histogram(
+            "rocketmq_consumer_group_create_execution_time_milliseconds",
+            "Time to create or change a consumer group.",
+            of(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP),
+        ),
+        histogram(
+            "rocketmq_finish_message_latency_milliseconds",
+            "From a half message to its commit or rollback.",
+            latencies.transactions,
+        ),
+        histogram("rocketmq_delay_message_latency_seconds", "Delay of a delivered timer message.", latencies.delays),
     ]
 
 
