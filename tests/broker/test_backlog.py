@@ -54,6 +54,7 @@ async def test_messages_that_the_filter_drops_are_no_lag(sim: Simulation, way: s
         assert await lag(sim, mq) == 5
         async with sim.client() as app, getattr(app, way)("orders", group="g", filter=wanted) as consumer:
             assert len(await bodies(consumer, 2)) == 5
+        await trio.sleep(1)  # until the broker has seen the connection close, its held pop would take messages
         await producer.send_batch([Message(topic="orders", body=b"x", tag=tag) for tag in tags])
         assert await lag(sim, mq) == 5
         async with sim.client() as app, getattr(app, way)("orders", group="g") as consumer:
