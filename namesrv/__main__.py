@@ -10,6 +10,7 @@ import errno
 import logging
 import os
 import signal
+import ssl
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -61,9 +62,19 @@ async def _run(config: NamesrvConfig, kv: KVFile) -> None:
 
 def explain(error: BaseException, config: NamesrvConfig) -> str:
     """One line that says what to do."""
+    tls_files = config.tls_server_cert_path, config.tls_server_key_path, config.tls_server_trust_cert_path
+    if isinstance(error, OSError) and error.filename in tls_files:
+        return f"TLS: cannot read {error.filename}: {error.strerror}"
+    if isinstance(error, ssl.SSLError) or (config.tls is not None and str(error).startswith(tls_files[0])):
+        return f"TLS: {error}"
+    if isinstance(error, OSError) and error.errno == errno.EADDRNOTAVAIL:
+        return (
+            f"cannot listen on {config.bind_address}:{config.listen_port}: this machine does not have that address."
+            " Behind NAT, set bindAddress=0.0.0.0"
+        )
     if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
         return f"port {config.listen_port} is in use: stop what listens there, or choose another with -p or listenPort"
-    if isinstance(error, OSError) and error.errno in (errno.EACCES, errno.EADDRNOTAVAIL):
+    if isinstance(error, OSError) and error.errno == errno.EACCES and error.filename is None:
         return f"cannot listen on {config.bind_address}:{config.listen_port}: {error.strerror}"
     return f"cannot use {config.kv_config_path}: {error}. Correct or remove it, or set kvConfigPath"
 

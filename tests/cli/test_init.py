@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ssl
 import subprocess
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -150,3 +151,16 @@ def test_node_needs_the_directory_of_one_machine(written, monkeypatch):
     monkeypatch.chdir(written[0])
     result = run("node", ".")
     assert (result.exit_code, "one machine's directory" in result.stderr) == (2, True)
+
+
+@pytest.mark.parametrize(("content", "message"), [(None, "cannot read 127.0.0.1.key"), ("", "cannot be used together")])
+def test_a_node_names_the_key_that_it_cannot_use(content, message, tmp_path):
+    assert run("init", "127.0.0.1", "127.0.0.2", "127.0.0.3", "--dir", tmp_path).exit_code == 0
+    key = tmp_path / "127.0.0.1" / "127.0.0.1.key"
+    key.unlink() if content is None else key.write_text(content)
+    done = subprocess.run(
+        [sys.executable, "-m", "trimq", "node", key.parent], capture_output=True, text=True, timeout=60
+    )
+    assert done.returncode == 1
+    assert message in done.stderr
+    assert "kvConfig" not in done.stderr

@@ -55,7 +55,8 @@ class _Commands(click.Group):
         try:
             return super().invoke(ctx)
         except (ClusterError, TrimqError, OSError) as error:
-            fail(str(error))
+            echo(*f"trimq: {error}".splitlines(), err=True)  # it may end with lines of a log
+            ctx.exit(1)
 
 
 @click.group("cluster", cls=_Commands)

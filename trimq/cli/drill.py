@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from trimq.cli.output import fail
+from trimq.cli.output import echo
 from trimq.testing.drill import FAULTS
 
 
@@ -47,5 +47,6 @@ def drill(directory: Path, base_port: int | None, rounds: int, fault: str, rate:
             directory, base_port=base_port, rounds=rounds, fault=fault, rate=rate, seed=seed, as_json=as_json
         )
     except ClusterError as error:
-        fail(str(error), 2)
+        echo(*f"trimq: {error}".splitlines(), err=True)  # it may end with lines of a log
+        status = 2
     sys.exit(status)

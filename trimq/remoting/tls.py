@@ -187,6 +187,8 @@ class ServerTls:
 
     def load(self) -> ssl.SSLContext:
         """A context from the files as they are now."""
+        for path in filter(None, (self.certificate, self.key, self.authority)):
+            open(path, "rb").close()  # OpenSSL's errors do not name the file
         context = client_context(self.authority) if self.dials else ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION

@@ -114,7 +114,7 @@ async def wait_ready(client: RemotingClient, cluster: LocalCluster, *, all_repli
     while True:
         for name in cluster.processes:
             if name in cluster.pids and not cluster.running(name):
-                raise ClusterError(f"{name} ended:\n{cluster.last_words(name)}")
+                raise ClusterError(f"{name} ended:\n{cluster.last_words(name, lines=8)}")
         groups = await observe(client, cluster)
         if all(
             g.leader is not None
