@@ -21,7 +21,7 @@ from click.core import ParameterSource
 
 import trimq
 from trimq.cli.drill import drill
-from trimq.cli.output import echo, fail, json_option, print_table, read_properties
+from trimq.cli.output import INTERRUPTED, echo, fail, json_option, print_table, read_properties
 from trimq.errors import TrimqError, first_cause
 from trimq.remoting.client import login_of, open_remoting_client
 from trimq.remoting.system import AnyioNetwork
@@ -57,6 +57,8 @@ class _Commands(click.Group):
         except (ClusterError, TrimqError, OSError) as error:
             echo(*f"trimq: {error}".splitlines(), err=True)  # it may end with lines of a log
             ctx.exit(1)
+        except KeyboardInterrupt:
+            ctx.exit(INTERRUPTED)
 
 
 @click.group("cluster", cls=_Commands)

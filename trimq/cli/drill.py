@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from trimq.cli.output import echo
+from trimq.cli.output import INTERRUPTED, echo
 from trimq.testing.drill import FAULTS
 
 
@@ -49,4 +49,6 @@ def drill(directory: Path, base_port: int | None, rounds: int, fault: str, rate:
     except ClusterError as error:
         echo(*f"trimq: {error}".splitlines(), err=True)  # it may end with lines of a log
         status = 2
+    except KeyboardInterrupt:
+        status = INTERRUPTED
     sys.exit(status)
