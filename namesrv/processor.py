@@ -21,8 +21,6 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from msgspec import UnsetType
-
 from namesrv.config import NamesrvConfig, to_properties
 from namesrv.kv_config import ORDER_TOPIC_CONFIG, KVConfig
 from namesrv.route_info import (
@@ -512,9 +510,7 @@ class Processor:
     def all_topics(self, request: NamesrvRequest) -> bytes:
         if not self.config.enable_all_topic_list:
             return response_to(request.command, ResponseCode.SYSTEM_ERROR, remark="disable")
-        page = Page(request.command.ext)
-        body = TopicList(topicList=page.names(self.table.topics())).to_json()
-        return response_to(request.command, ResponseCode.SUCCESS, ext=page.ext, body=body)
+        return self._topic_page(request, self.table.topics())
 
     def topics_of_cluster(self, request: NamesrvRequest) -> bytes:
         cluster = ClusterHeader.from_ext(request.command.ext).cluster
@@ -526,7 +522,8 @@ class Processor:
         groups = self.table.groups()
         names = [*sorted({group.cluster for group in groups}), *(group.name for group in groups)]
         addr = next(iter(groups[0].addrs().values())) if groups else UNSET
-        return self._topic_list(request, names, addr)
+        body = TopicList(topicList=names, brokerAddr=addr).to_json()
+        return response_to(request.command, ResponseCode.SUCCESS, body=body)
 
     def unit_topics(self, request: NamesrvRequest) -> bytes:
         return self._topics(request, lambda: self.table.topics_with_flag(1))
@@ -540,12 +537,13 @@ class Processor:
     def _topics(self, request: NamesrvRequest, find: Callable[[], list[str]]) -> bytes:
         if not self.config.enable_topic_list:
             return response_to(request.command, ResponseCode.SYSTEM_ERROR, remark="disable")
-        return self._topic_list(request, find())
+        return self._topic_page(request, find())
 
     @staticmethod
-    def _topic_list(request: NamesrvRequest, topics: list[str], addr: str | UnsetType = UNSET) -> bytes:
-        body = TopicList(topicList=topics, brokerAddr=addr).to_json()
-        return response_to(request.command, ResponseCode.SUCCESS, body=body)
+    def _topic_page(request: NamesrvRequest, topics: Iterable[str]) -> bytes:
+        page = Page(request.command.ext)
+        body = TopicList(topicList=page.names(topics)).to_json()
+        return response_to(request.command, ResponseCode.SUCCESS, ext=page.ext, body=body)
 
     # -- administrators ------------------------------------------------------------------------------------------
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from typing import Any
 
 import pytest
 from trio.testing import MockClock
 
 from tests.broker.support import open_local
+from tests.cli.site import open_site
+from trimq.admin.accounts import rights_of
 from trimq.errors import ProtocolError
+from trimq.wire.body.heartbeat import HeartbeatData, ProducerData
 from trimq.wire.body.stats import read_consume_stats_list
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -18,6 +22,14 @@ from trimq.wire.paging import PAGED, all_pages
 pytestmark = pytest.mark.trio
 
 FIELDS = {"consumerGroup": "g", "group": "g", "topic": "T", "name": "cut"}
+ACCOUNT_LISTS = {RequestCode.AUTH_LIST_USER, RequestCode.AUTH_LIST_ACL}
+AT_NAME_SERVERS = {
+    RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER,
+    RequestCode.GET_TOPICS_BY_CLUSTER,
+    RequestCode.GET_UNIT_TOPIC_LIST,
+    RequestCode.GET_HAS_UNIT_SUB_TOPIC_LIST,
+    RequestCode.GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST,
+}
 
 
 def content(code: int, response: Command) -> Any:
@@ -48,13 +60,30 @@ async def test_pages_add_up(autojump_clock: MockClock, monkeypatch: pytest.Monke
             sent.append(command)
             return await user.client.invoke(user.address, command)
 
-        for code in PAGED.keys() - {RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER}:
+        beat = HeartbeatData(clientID="c", producerDataSet=[ProducerData(groupName=it) for it in ("p", "q", "r")])
+        assert (await user.request(RequestCode.HEART_BEAT, body=beat.to_json())).code == 0
+        for code in PAGED.keys() - AT_NAME_SERVERS - ACCOUNT_LISTS:
             ext = {"consumerGroup": "g"} if code == RequestCode.GET_CONSUME_STATS else FIELDS
             whole = await user.request(code, dict(ext))
             sent.clear()
             assert content(code, await all_pages(send, Command(code=code, ext=dict(ext)))) == content(code, whole)
             assert "next" not in whole.ext
             assert len(sent) >= 3 or page_bytes > 1, code
+
+
+async def test_accounts_and_a_clusters_topics(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with open_site(monkeypatch, autojump_clock) as site, site.connect() as mq:
+        await mq.admin.create_account("root", admin=True)
+        for name in ("one", "two"):
+            await mq.admin.create_account(name, rights=rights_of(send=[name]))
+        cluster = {"cluster": (await mq.admin.cluster()).groups[0].cluster}
+        list_topics = partial(mq.admin.session.request_namesrv, RequestCode.GET_TOPICS_BY_CLUSTER)
+        whole = await mq.admin.accounts(), (await list_topics(cluster)).body
+        monkeypatch.setattr("trimq.wire.paging.PAGE_BYTES", 1)
+        assert (await mq.admin.accounts(), (await list_topics(cluster)).body) == whole
+        assert "next" in (await list_topics({**cluster, "after": ""})).ext
+        for code in ACCOUNT_LISTS:
+            assert len(json.loads((await mq.admin.session.request("broker-a", code, {"after": ""})).body)) == 1
 
 
 async def test_a_server_without_paging_is_asked_once() -> None:

@@ -1,4 +1,4 @@
-"""Paging of the responses that grow with the number of topics, consumer groups or offsets. A trimq extension.
+"""Paging of the responses that grow with the number of topics, groups, offsets or accounts. A trimq extension.
 
 A request with the field `after` gets one page, in the order of the names; an empty value starts at the beginning. If
 more remains, the response has `next`, which is the `after` of the following request. A request without the field gets
@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from trimq.errors import ProtocolError
-from trimq.wire.body.base import decode_body
+from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 
@@ -34,10 +34,17 @@ PAGED: Final[Mapping[int, tuple[str, ...]]] = {
     RequestCode.GET_BROKER_CONSUME_STATS: ("consumeStatsList", "totalDiff"),
     RequestCode.QUERY_TOPICS_BY_CONSUMER: ("topicList",),
     RequestCode.GET_ALL_MESSAGE_REQUEST_MODE: ("messageRequestModeMap",),
+    RequestCode.GET_ALL_PRODUCER_INFO: ("data",),
+    RequestCode.GET_TOPICS_BY_CLUSTER: ("topicList",),
+    RequestCode.GET_UNIT_TOPIC_LIST: ("topicList",),
+    RequestCode.GET_HAS_UNIT_SUB_TOPIC_LIST: ("topicList",),
+    RequestCode.GET_HAS_UNIT_SUB_UNUNIT_TOPIC_LIST: ("topicList",),
+    RequestCode.AUTH_LIST_USER: (),
+    RequestCode.AUTH_LIST_ACL: (),
     RequestCode.READ_CUT: ("topics", "offsets"),
     RequestCode.LIST_TOPIC_TOTALS: ("totals",),
 }
-"""Request code → the members of the body that are spread over the pages."""
+"""Request code → the members of the body that are spread over the pages; none if the body is an array."""
 
 
 class Page:
@@ -63,6 +70,14 @@ class Page:
                     return
                 last = name
             yield item
+
+    def encoded(self, items: Iterable[tuple[str, T]]) -> dict[str, msgspec.Raw]:
+        """The page of these values, as JSON by name. They must be in the order of their names."""
+        found = {}
+        for name, value in self.select(items, lambda item: f"/{item[0]}"):  # a name may be empty
+            found[name] = msgspec.Raw(encode_body(value))
+            self.size += len(name) + len(found[name])
+        return found
 
     def names(self, names: Iterable[str]) -> list[str]:
         """The page of a list of names."""
@@ -96,6 +111,8 @@ async def all_pages(send: Callable[[Command], Awaitable[Command]], command: Comm
 
 def _joined(bodies: Sequence[bytes], members: Sequence[str]) -> bytes:
     """Objects and arrays are concatenated without being decoded, and numbers are added up."""
+    if not members:
+        return msgspec.json.encode([item for body in bodies for item in decode_body(body, list[msgspec.Raw])])
     pages = [decode_body(body, dict[str, msgspec.Raw]) for body in bodies]
     whole: dict[str, object] = dict(pages[0])
     for member in members:

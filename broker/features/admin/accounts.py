@@ -34,6 +34,7 @@ from trimq.typed_text import decode
 from trimq.wire.body.account import AclInfo, AuditLine, PolicyEntry, PolicyInfo, SecretInfo, UserInfo
 from trimq.wire.body.base import encode_body
 from trimq.wire.codes import RequestCode, ResponseCode, code_name
+from trimq.wire.paging import Page
 from trimq.wire.signature import check_name, check_secret
 
 __all__ = ["AccountAdmin"]
@@ -130,8 +131,9 @@ class AccountAdmin(Feature):
     async def list_users(self, request: Request) -> bytes:
         """Code 3005."""
         part = request.ext.get("filter", "")
-        found = sorted(self._state.accounts.by_name.items())
-        return request.success(body=encode_body([self._user(each) for name, each in found if part in name]))
+        page, accounts = Page(request.ext), sorted(self._state.accounts.by_name.items())
+        found = page.encoded((name, self._user(each)) for name, each in accounts if part in name)
+        return request.success(page.ext, body=encode_body(list(found.values())))
 
     # --- policies
 
@@ -179,12 +181,13 @@ class AccountAdmin(Feature):
     async def list_policies(self, request: Request) -> bytes:
         """Code 3010."""
         subject, resource = request.ext.get("subjectFilter", ""), request.ext.get("resourceFilter", "")
-        found = [
-            _acl(each)
+        page = Page(request.ext)
+        found = page.encoded(
+            (name, _acl(each))
             for name, each in sorted(self._state.accounts.by_name.items())
             if subject in f"User:{name}" and any(resource in policy.resource for policy in each.policies)
-        ]
-        return request.success(body=encode_body(found))
+        )
+        return request.success(page.ext, body=encode_body(list(found.values())))
 
     # --- ACL 1.0
 

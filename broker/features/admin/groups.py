@@ -46,12 +46,12 @@ from trimq.errors import BadName, BadRequest, ProtocolError, RecordError
 from trimq.message import names
 from trimq.message.ids import parse_offset_message_id
 from trimq.message.record import unpack_record
-from trimq.wire.body.base import decode_body
+from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig, SubscriptionGroupList, SubscriptionGroupTable
 from trimq.wire.body.heartbeat import MQ, SubscriptionData
 from trimq.wire.body.retry import read_policy
 from trimq.wire.body.running import consumer_table_body, read_queue_table, reset_body
-from trimq.wire.body.stats import ConnectionRow, ConsumerConnection, ProducerConnection, ProducerInfo, ProducerTableInfo
+from trimq.wire.body.stats import ConnectionRow, ConsumerConnection, ProducerConnection, ProducerInfo
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.admin import CloneOffsetHeader, ConsumerConnectionHeader, ConsumerRequestHeader
@@ -347,8 +347,9 @@ class ClientAdmin(Feature):
     async def all_producers(self, request: Request) -> bytes:
         """Code 328."""
         wall, now = self._clock.wall_ms(), trio.current_time()
-        table = {
-            group: [
+
+        def members(group: str) -> list[ProducerInfo]:
+            return [
                 ProducerInfo(
                     clientId=each.client_id,
                     language=each.language,
@@ -358,9 +359,10 @@ class ClientAdmin(Feature):
                 )
                 for each in self._clients.producers(group)
             ]
-            for group in self._clients.producer_groups()
-        }
-        return request.success(body=ProducerTableInfo(data=table).to_json())
+
+        page = Page(request.ext)
+        table = page.encoded((group, members(group)) for group in self._clients.producer_groups())
+        return request.success(page.ext, body=encode_body({"data": table}))
 
     @route(RequestCode.GET_CONSUMER_RUNNING_INFO, needs=Needs.NOTHING, right=see_group("consumerGroup"))
     async def running_info(self, request: Request) -> bytes:
