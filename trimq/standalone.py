@@ -27,9 +27,6 @@ from trimq.remoting.system import SystemClock, TrioNetwork
 from trimq.servers import BUILTINS
 from trimq.typed_text import read_settings
 from trimq.version import full_version
-from trimq.wire.body.route import ClusterInfo, TopicList
-from trimq.wire.codes import RequestCode
-from trimq.wire.command import Command
 
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
@@ -205,22 +202,19 @@ async def until_listed(namesrv: str, replica: Replica) -> None:
     """
     from broker.features.live_config import in_force
     from broker.replica import client_tls
+    from trimq.admin.session import Session
 
     config = replica.config
     accounts = {each.user for each in (config.first_account, config.inner_account) if each is not None}
     async with open_remoting_client(TrioNetwork(), tls=client_tls(config)) as client:
-
-        async def fetch(code: RequestCode) -> bytes:
-            return bytes((await client.invoke(namesrv, Command(code=code))).body)
-
+        session = Session(client, namesrv)
         while True:
             topics = {each.name for each in replica.state.topics.all()}
             if not in_force(config, replica.state).auto_create_topic:
                 topics.discard(DEFAULT_TOPIC)  # not registered then
             if config.broker_name in topics and accounts <= replica.state.accounts.by_name.keys():
-                groups = ClusterInfo.from_json(await fetch(RequestCode.GET_BROKER_CLUSTER_INFO)).brokerAddrTable
-                listed = TopicList.from_json(await fetch(RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER)).topicList
-                if topics <= set(listed) and any(
+                groups = (await session.cluster()).brokerAddrTable
+                if topics <= set(await session.topics()) and any(
                     replica.address == each.brokerAddrs.get(0) for each in groups.values()
                 ):
                     return

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 import trio
@@ -163,3 +165,20 @@ asyncio.run(main())
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert done.stdout.splitlines() == ["[]", "1 1"], done.stderr
     assert done.returncode == 0, done.stderr
+
+
+def test_the_client_and_the_library_share_only_these_requests():
+    """The import contracts keep requests out of the tools."""
+
+    def codes(package):
+        files = (Path(trimq.__file__).parent / package).glob("*.py")
+        return {code for file in files for code in re.findall(r"(?<!serve\()RequestCode\.(\w+)", file.read_text())}
+
+    assert codes("client") & codes("admin") == {
+        # a session also works without a client
+        *("GET_BROKER_CLUSTER_INFO", "GET_ROUTEINFO_BY_TOPIC", "GET_ALL_TOPIC_LIST_FROM_NAMESERVER"),
+        "SEARCH_OFFSET_BY_TIMESTAMP",
+        "LIST_TIMERS",  # a backup needs their positions in the log
+        "UPDATE_AND_CREATE_TOPIC",  # the client asks for automatic creation only
+        *("QUERY_CONSUMER_OFFSET", "GET_MAX_OFFSET"),  # a backup counts the half messages of Apache's brokers
+    }

@@ -17,10 +17,10 @@ import trimq
 from broker.features import compaction
 from tests.broker.support import User
 from trimq import blocking
+from trimq.admin.waiting import Waiting
 from trimq.backup import archive, save
 from trimq.backup.archive import Chunk, read_chunks, resume, write_chunk
 from trimq.backup.restore import pair, restore
-from trimq.backup.waiting import Waiting
 from trimq.cli import main
 from trimq.errors import BadInput, BadRequest
 from trimq.message.properties import get

@@ -14,8 +14,8 @@ from tests.backup.test_backup import run
 from tests.support.processes import local_cluster
 from trimq.admin.placement import Placement
 from trimq.admin.session import Session
+from trimq.admin.waiting import Waiting, destination
 from trimq.backup.save import check
-from trimq.backup.waiting import Waiting, destination
 from trimq.client.requests import BrokerApi
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.record import unpack_record

@@ -14,9 +14,9 @@ import trio
 from namesrv.config import NamesrvConfig
 from tests.namesrv.support import namesrv_running, register_command
 from tests.support.ports import free_port
+from trimq.admin.api import open_admin
 from trimq.admin.session import open_session
 from trimq.cli.admin import broker, consumer, group, topic
-from trimq.cli.admin import consumer as consumer_group
 from trimq.errors import BadName, NoRoute
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.server import Connection, serve_remoting
@@ -28,7 +28,6 @@ from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.stats import ConnectionRow, ConsumerConnection, ConsumeStats, OffsetWrapper
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command, decode, response_to
-from trimq.wire.headers.admin import CreateTopicHeader
 
 Responses = dict[int, Callable[[Command], tuple[int, bytes]]]
 Read = Callable[[], Any]
@@ -88,6 +87,12 @@ def read(capsys: pytest.CaptureFixture[str]) -> Read:
     return lambda: json.loads(capsys.readouterr().out)
 
 
+async def call(command: Any, namesrv: str, *arguments: object, **options: object) -> None:
+    """Run the body of a command in this test's loop."""
+    async with open_admin(namesrv) as admin:
+        await command.callback.__wrapped__(admin, *arguments, **options)
+
+
 def ok(body: bytes = b"") -> Callable[[Command], tuple[int, bytes]]:
     return lambda command: (0, body)
 
@@ -108,7 +113,7 @@ async def test_cluster_list_shows_roles_and_marks_of_our_brokers_and_ids_of_othe
         reported = GroupStatus(group="a", leader="n0", answeredBy="n1", replicas={"n0": ReplicaStatus(), "n1": copy})
         follower[RequestCode.GROUP_STATUS] = ok(reported.to_json())
         with pytest.raises(SystemExit, match="1"):
-            await broker._clusters(namesrv, None, True)
+            await call(broker.cluster_list, namesrv, None, True)
         rows = read()
         assert [(row["broker"], row["id"], row["node"], row["role"], row["last"]) for row in rows] == [
             ("a", 0, "n0", "leader", 10),
@@ -117,7 +122,7 @@ async def test_cluster_list_shows_roles_and_marks_of_our_brokers_and_ids_of_othe
             ("foreign", 0, None, None, None),
         ]
         with pytest.raises(SystemExit, match="1"):
-            await broker._clusters(namesrv, None, False)
+            await call(broker.cluster_list, namesrv, None, False)
         table = capsys.readouterr().out
         assert "leader" in table
         assert "master" in table
@@ -126,45 +131,45 @@ async def test_cluster_list_shows_roles_and_marks_of_our_brokers_and_ids_of_othe
 @pytest.mark.trio
 async def test_topic_list_and_route(read: Read) -> None:
     async with cluster_of(a={}, b={}) as (namesrv, _):
-        await topic._topic_list(namesrv, None, True)
+        await call(topic.topic_list, namesrv, None, True)
         assert read() == [
             {"topic": "%RETRY%g", "kind": "retry", "read_queues": 8, "write_queues": 8, "brokers": ["a", "b"]},
             {"topic": "T", "kind": "", "read_queues": 8, "write_queues": 8, "brokers": ["a", "b"]},
             {"topic": "TBW102", "kind": "system", "read_queues": 8, "write_queues": 8, "brokers": ["a", "b"]},
         ]
         with pytest.raises(NoRoute, match="known clusters: C"):
-            await topic._topic_list(namesrv, "other", True)
+            await call(topic.topic_list, namesrv, "other", True)
         with pytest.raises(NoRoute, match="known clusters: C"):
-            await broker._clusters(namesrv, "other", True)
+            await call(broker.cluster_list, namesrv, "other", True)
         with pytest.raises(NoRoute, match="registered groups: a, b"):
-            await group._list(namesrv, "other", True)
-        await topic._topic_route(namesrv, "T", True)
+            await call(group.list_groups, namesrv, "other", True)
+        await call(topic.topic_route, namesrv, "T", True)
         assert [queues["brokerName"] for queues in read()["queueDatas"]] == ["a", "b"]
         with pytest.raises(NoRoute, match="updateTopic -t Nope"):
-            await topic._topic_route(namesrv, "Nope", True)
+            await call(topic.topic_route, namesrv, "Nope", True)
 
 
 @pytest.mark.trio
 async def test_update_topic_tells_every_leader_and_reports_each(read: Read) -> None:
-    header = CreateTopicHeader(topic="New", read_queue_nums=4, write_queue_nums=4, perm=6)
+    async def update(namesrv: str, name: str, cluster: str | None, only: str | None, as_json: bool) -> None:
+        await call(topic.update_topic, namesrv, name, cluster, only, "6", False, False, as_json, read_queues=4)
+
     failing: Responses = {RequestCode.UPDATE_AND_CREATE_TOPIC: lambda command: (14, b"")}
     async with cluster_of(a={17: ok()}, b={17: ok()}) as (namesrv, brokers):
-        await topic._update_topic(namesrv, header, None, None, True)
+        await update(namesrv, "New", None, None, True)
         assert [(row["broker"], row["ok"]) for row in read()] == [("a", True), ("b", True)]
         assert [broker.created[0]["readQueueNums"] for broker in brokers.values()] == ["4", "4"]
-        await topic._update_topic(namesrv, header, "C", "b", True)
+        await update(namesrv, "New", "C", "b", True)
         assert [row["broker"] for row in read()] == ["b"]
         with pytest.raises(NoRoute, match="known: a, b"):
-            await topic._update_topic(namesrv, header, None, "c", True)
+            await update(namesrv, "New", None, "c", True)
         with pytest.raises(NoRoute, match="known clusters: C"):
-            await topic._update_topic(namesrv, header, "D", None, True)
+            await update(namesrv, "New", "D", None, True)
         with pytest.raises(BadName):
-            await topic._update_topic(
-                namesrv, CreateTopicHeader(topic="a b", read_queue_nums=1, write_queue_nums=1, perm=6), None, None, True
-            )
+            await update(namesrv, "a b", None, None, True)
     async with cluster_of(a={17: ok()}, b=failing) as (namesrv, _):
         with pytest.raises(SystemExit):
-            await topic._update_topic(namesrv, header, None, None, True)
+            await update(namesrv, "New", None, None, True)
         rows = read()
         assert [row["ok"] for row in rows] == [True, False]
         assert "code 14" in rows[1]["error"]
@@ -195,7 +200,7 @@ def group_responses(broker: str) -> Responses:
 @pytest.mark.trio
 async def test_consumer_progress_and_group_list(read: Read) -> None:
     async with cluster_of(a=group_responses("a"), b=group_responses("b")) as (namesrv, _):
-        await consumer._one(namesrv, "g", None, True)
+        await call(consumer.consumer_progress, namesrv, "g", None, True)
         progress = read()
         assert progress["behind"] == 6
         assert [(q["broker"], q["queue"], q["behind"]) for q in progress["queues"]] == [
@@ -204,14 +209,14 @@ async def test_consumer_progress_and_group_list(read: Read) -> None:
             ("b", 0, 3),
             ("b", 1, 0),
         ]
-        await consumer._all(namesrv, None, True)
+        await call(consumer.consumer_progress, namesrv, None, None, True)
         summary = {"group": "g", "consumers": 1, "model": "CLUSTERING", "topics": 1, "behind": 6, "brokers": ["a", "b"]}
         summary["warnings"] = []
         assert read() == [summary]
-        await consumer_group._list(namesrv, True)
+        await call(consumer.list_groups, namesrv, True)
         assert read() == [summary]
         with pytest.raises(NoRoute, match="not known"):
-            await consumer._one(namesrv, "stranger", None, True)
+            await call(consumer.consumer_progress, namesrv, "stranger", None, True)
 
 
 @pytest.mark.trio

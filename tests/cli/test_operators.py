@@ -18,9 +18,9 @@ from tests.broker.cluster import open_cluster
 from tests.broker.support import World, open_local
 from tests.broker.test_registration import NAMESRV, name_server
 from trimq.admin.consumers import Traffic, traffic
+from trimq.admin.replica_groups import replication
 from trimq.admin.session import Session
 from trimq.cli.admin import command as admin
-from trimq.cli.admin.broker import replication
 from trimq.remoting.client import open_remoting_client
 
 Names = Callable[[str], str]
@@ -350,14 +350,12 @@ async def test_replicas_follow_until_one_is_gone(autojump_clock: object) -> None
         await trio.sleep(1)
         session, address = Session(client, NAMESRV), leader.replica().address
         reported = await replication(session, address)
-        assert (reported["leads"], reported["end"]) == (True, leader.replica().store.log.last.end)
-        assert [(row["has"], row["behind"], row["in_sync"]) for row in reported["replicas"]] == [
-            (reported["end"], 0, True)
-        ] * 2
+        assert (reported.leads, reported.end) == (True, leader.replica().store.log.last.end)
+        assert [(row.has, row.behind, row.in_sync) for row in reported.replicas] == [(reported.end, 0, True)] * 2
         gone = next(node for node in cluster.nodes if node is not leader)
         follower = await replication(session, gone.replica().address)
-        assert (follower["leads"], follower["end"], follower["replicas"]) == (False, reported["end"], [])
+        assert (follower.leads, follower.end, follower.replicas) == (False, reported.end, [])
         await gone.kill()
         await trio.sleep(5)
         reported = await replication(session, address)
-        assert sorted(row["in_sync"] for row in reported["replicas"]) == [False, True]
+        assert sorted(row.in_sync for row in reported.replicas) == [False, True]

@@ -30,6 +30,7 @@ PAGES = [
     "README.zh.md",
     "docs/getting-started.md",
     "docs/client.md",
+    "docs/admin.md",
     "docs/compaction.md",
     "docs/time-to-live.md",
     "docs/extensions.md",

@@ -20,9 +20,8 @@ import trio
 import trimq
 from tests.drills.support import read_and_validate
 from trimq import Client
-from trimq.admin.replica_groups import find_group, joining, own_status
+from trimq.admin.replica_groups import change_members, find_group, joining, own_status
 from trimq.admin.session import Session, open_session
-from trimq.cli.admin.group import change_members
 from trimq.errors import TrimqError
 from trimq.remoting.client import open_remoting_client
 from trimq.remoting.system import AnyioNetwork

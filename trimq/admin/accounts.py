@@ -12,7 +12,7 @@ from typing import Final, Literal
 from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
-from trimq.admin.session import ChangeFailed, Outcome, Session, leaders
+from trimq.admin.session import ChangeFailed, Outcome, Session
 from trimq.errors import BadRequest, TrimqError
 from trimq.wire.body.account import AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo
 from trimq.wire.body.base import decode_body
@@ -130,7 +130,7 @@ class AccountAdmin(AdminBase):
             acls = await self.session.request(target, RequestCode.AUTH_LIST_ACL)
             return decode_body(users.body or b"[]", list[UserInfo]), decode_body(acls.body or b"[]", list[AclInfo])
 
-        found = await self.session.read_each(read, await leaders(self.session, None, broker) if broker else None)
+        found = await self.session.read_each(read, await self._selected(None, broker))
         copies: dict[str, dict[str, UserInfo]] = {}
         rules: dict[str | None, list[Rule]] = {}
         for group, (users, acls) in found.items():
@@ -147,7 +147,7 @@ class AccountAdmin(AdminBase):
             user = await _user_at(self.session, target, name)
             return user, await acl_of(self.session, target, name) if user else None
 
-        found = await self.session.read_each(read, await leaders(self.session, None, broker) if broker else None)
+        found = await self.session.read_each(read, await self._selected(None, broker))
         copies = {group: user for group, (user, _) in found.items() if user is not None}
         rules = [rule for _, acl in found.values() if acl is not None for rule in _rules(acl)]
         return _account(copies, rules, found) if copies else None
@@ -305,7 +305,7 @@ class AccountAdmin(AdminBase):
         Those without a leader come last, so that an outage does not keep an account alive in the others; but first
         with a `new_secret`, which the caller gets only on success.
         """
-        targets = await (leaders(self.session, None, broker) if broker else self.session.leaders())
+        targets = await self._selected(None, broker)
         order = sorted(targets, key=lambda name: (targets[name] == name) != new_secret)
         outcomes: list[Outcome] = []
         for name in order:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
-from trimq.admin.session import Session, optional
+from trimq.admin.session import Session, leaders, optional
 from trimq.client.connection import Instance, refusal
 from trimq.errors import BadRequest, Denied, NoRoute, group_is_down
 from trimq.wire.body.route import ClusterInfo
@@ -71,6 +71,10 @@ class AdminBase:
         self._routed = ClientSession(instance)
         """For calls that share routes and queues with the client, whatever `session` is."""
         self.session = session or self._routed
+
+    async def _selected(self, cluster: str | None, broker: str | None, topic: str = "") -> dict[str, str]:
+        """The leaders to read from. Unlike most changes, a read covers all clusters when none is named."""
+        return await (leaders(self.session, None, broker) if broker else self.session.leaders(cluster, topic=topic))
 
     async def _running_groups(self) -> list[str]:
         return sorted((await self._routed.cluster()).brokerAddrTable)

@@ -21,9 +21,11 @@ from trimq.wire.command import Command
 __all__ = [
     "NAMED_MAX",
     "Difference",
+    "catalog_at",
     "copy_catalog",
     "differences",
     "kind_conflicts",
+    "merge_at",
     "read_catalogs",
     "summary",
     "topic_tables",
@@ -42,14 +44,32 @@ async def _invoke(session: Session, address: str, request: Command) -> Command:
     return await session.request(address, request.code, request.ext, request.body, ok=ok)
 
 
+async def catalog_at(
+    session: Session, address: str, *, topics: Collection[str] = (), challenge: str = ""
+) -> list[CatalogEntry] | None:
+    """One replica group's catalog, or its subscriptions to `topics`; None if the broker has none.
+
+    With a `challenge` that was never used before, an admin also gets the accounts' secrets.
+    """
+    secret = session.credentials.secret if challenge and session.credentials else ""
+    return await read_catalog(partial(_invoke, session, address), topics=topics, secret=secret, challenge=challenge)
+
+
+async def merge_at(
+    session: Session, address: str, entries: Sequence[CatalogEntry], *, restore: bool = False
+) -> list[CatalogEntry] | None:
+    """Add the entries that a replica group lacks, and return those; None if the broker has no catalog."""
+    return await merge_catalog(partial(_invoke, session, address), entries, restore=restore)
+
+
 async def read_catalogs(session: Session, leaders: Mapping[str, str], *, accounts: bool = False) -> Catalogs:
     """Those of these replica groups, without brokers that have none. `accounts`: with their secrets, for an admin."""
-    login = session.credentials if accounts else None
 
     async def read(address: str) -> list[CatalogEntry] | None:
-        invoke, challenge = partial(_invoke, session, address), f"{address} {SystemClock().wall_ms()}" if login else ""
         try:
-            return await read_catalog(invoke, secret=login.secret if login else "", challenge=challenge)
+            return await catalog_at(
+                session, address, challenge=f"{address} {SystemClock().wall_ms()}" if accounts else ""
+            )
         except BrokerError as error:
             if error.code == ResponseCode.SERVICE_NOT_AVAILABLE and "no accounts yet" in error.remark:
                 return []  # it is locked until it gets them
@@ -78,7 +98,7 @@ async def copy_catalog(
         if group in catalogs:
             has = _values(catalogs[group])
             lacks = [entry for entry in wanted if entry.key not in has or entry.kind in (SUBSCRIPTION, TOPIC)]
-            added[group] = await merge_catalog(partial(_invoke, session, leaders[group]), lacks)
+            added[group] = await merge_at(session, leaders[group], lacks)
     return added
 
 

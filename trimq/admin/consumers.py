@@ -19,7 +19,7 @@ from trimq.admin.topics import counted, delete_at, known_route, readers_of
 from trimq.client.connection import refusal
 from trimq.client.model import Position, Queue, Start, to_ms
 from trimq.client.requests import ANONYMOUS, BrokerApi
-from trimq.client.retries import get_policy, set_policy
+from trimq.client.retries import get_policy
 from trimq.errors import BadRequest, BrokerError, NoRoute
 from trimq.message.imports import REDRIVE_PREFIX
 from trimq.message.names import (
@@ -36,6 +36,7 @@ from trimq.remoting.progress import complete_progress
 from trimq.wire.body.base import Body, convert_body, decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.body.heartbeat import MQ
+from trimq.wire.body.retry import GroupRetryPolicy, retry_max_times
 from trimq.wire.body.running import ConsumerRunningInfo, read_consumer_table, read_reset_body
 from trimq.wire.body.stats import (
     ConsumerConnection,
@@ -248,9 +249,11 @@ class GroupAdmin(AdminBase):
         """One consumer group's main settings. Raises `NoRoute` if it does not exist."""
         return _info(name, await self.group_settings(name))
 
-    async def group_settings(self, name: str) -> dict[str, Settings]:
+    async def group_settings(
+        self, name: str, *, cluster: str | None = None, broker: str | None = None
+    ) -> dict[str, Settings]:
         """A consumer group's whole configuration in each replica group that knows it. Raises `NoRoute` if none does."""
-        return await self._copies(name, await self.session.leaders())
+        return await self._copies(name, await self._selected(cluster, broker))
 
     async def _copies(self, name: str, at: Mapping[str, str]) -> dict[str, Settings]:
         found = await self.session.read_each(partial(settings_at, self.session, name), at)
@@ -294,16 +297,10 @@ class GroupAdmin(AdminBase):
         }
         wanted = {**(settings or {}), **{key: value for key, value in named.items() if value is not None}}
 
-        async def update(target: str) -> Changes:
-            before = await settings_at(self.session, name, target)
-            config = {**(before or to_builtins(SubscriptionGroupConfig(groupName=name))), **wanted}
-            await put_group(self.session, target, config)
-            return {key: (before.get(key), now) for key, now in wanted.items() if before.get(key) != now}
-
         targets = await leaders(self.session, cluster, broker)
         if not create:
             await self._copies(name, targets)
-        return await self.session.apply(update, targets)
+        return await self.session.apply(partial(_change_group, self.session, name, wanted), targets)
 
     async def delete_group(
         self, name: str, *, offsets: bool = True, cluster: str | None = None, broker: str | None = None
@@ -370,7 +367,7 @@ class GroupAdmin(AdminBase):
 
     async def group_members(self, group: str, *, broker: str | None = None) -> Members:
         """The members of a consumer group that are connected, to any replica group or to one."""
-        at = await (leaders(self.session, None, broker) if broker else self.session.leaders())
+        at = await self._selected(None, broker)
         found = await self.session.read_each(partial(connected, self.session, group), at)
         reports = {name: each[0] for name, each in found.items() if each is not None}
         if not reports:
@@ -402,7 +399,7 @@ class GroupAdmin(AdminBase):
             response = await self.session.request(target, RequestCode.GET_ALL_PRODUCER_INFO)
             return ProducerTableInfo.from_json(response.body)
 
-        at = await (leaders(self.session, None, broker) if broker else self.session.leaders(cluster))
+        at = await self._selected(cluster, broker)
         found = [
             ProducerClient(group, each.clientId, each.remoteIP, each.language, each.lastUpdateTimestamp)
             for table in (await self.session.read_each(read, at)).values()
@@ -445,8 +442,12 @@ class GroupAdmin(AdminBase):
         Raises the error of the first replica group that refuses; calling again is harmless.
         """
         check_group(group)
+        wanted = {
+            "groupRetryPolicy": to_builtins(GroupRetryPolicy.of(policy)),
+            "retryMaxTimes": retry_max_times(policy),
+        }
         for name in await self._every_group():
-            await set_policy(self._instance, name, group, policy)
+            await _change_group(self._routed, group, wanted, name)
 
     async def preview_reset(self, group: str, topic: str, to: datetime | Start) -> list[OffsetChange]:
         """What `reset` would do to each queue of a topic."""
@@ -658,6 +659,13 @@ async def group_table(session: Session, address: str) -> dict[str, dict[str, Any
 async def settings_at(session: Session, group: str, address: str) -> Settings:
     """A consumer group's configuration at one broker; empty when it does not know the group."""
     return (await group_table(session, address)).get(group, {})
+
+
+async def _change_group(session: Session, group: str, wanted: Settings, address: str) -> Changes:
+    before = await settings_at(session, group, address)
+    known = before or to_builtins(SubscriptionGroupConfig(groupName=group))
+    await put_group(session, address, {**known, "attributes": {}, **wanted})  # in a request, attributes are changes
+    return {key: (before.get(key), now) for key, now in wanted.items() if before.get(key) != now}
 
 
 async def put_group(session: Session, address: str, settings: Settings) -> None:

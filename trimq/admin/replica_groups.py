@@ -55,6 +55,7 @@ __all__ = [
     "is_unsupported",
     "joining",
     "own_status",
+    "promote_at",
     "query_group",
     "registered_groups",
     "replication",
@@ -314,9 +315,7 @@ class BrokerAdmin(AdminBase):
 
     async def promote_master(self, broker: str, node: str, *, force: bool = False) -> str:
         """Make a slave the master; with `force`, even if it may lack messages. Returns what may be lost."""
-        ext = PromoteMasterHeader(group=broker, node=node, force=force).to_ext()
-        response = await self.session.request(await self._address_of(broker, node), RequestCode.PROMOTE_MASTER, ext)
-        return response.ext.get("mayLose", "")
+        return await promote_at(self.session, await self._address_of(broker, node), broker, node, force)
 
     async def trust_log(self, broker: str, node: str, *, address: str = "", accept_loss: bool = False) -> str:
         """Let a suspect replica vote and lead. Returns what may be lost; without `accept_loss`, the error says it."""
@@ -333,6 +332,11 @@ class BrokerAdmin(AdminBase):
             known = ", ".join(sorted(report.replicas or {})) or "none responds"
             raise NoRoute(f"{node} is no known replica of {broker}", advice=f"replicas: {known}")
         return replica.addr
+
+
+async def promote_at(session: Session, address: str, group: str, node: str, force: bool) -> str:
+    ext = PromoteMasterHeader(group=group, node=node, force=force).to_ext()
+    return (await session.request(address, RequestCode.PROMOTE_MASTER, ext)).ext.get("mayLose", "")
 
 
 async def stats_at(session: Session, address: str) -> Mapping[str, str]:
@@ -421,9 +425,9 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
     return GroupReport(broker.brokerName, broker.cluster, addresses, newest.strategy, newest.leader, replicas, errors)
 
 
-async def own_status(session: Session, addr: str) -> tuple[GroupStatus, ReplicaStatus]:
+async def own_status(session: Session, addr: str, group: str = "") -> tuple[GroupStatus, ReplicaStatus]:
     """What the replica at an address says of its group and of itself. Raises `Disconnected`, `BrokerError`."""
-    response = await session.request(addr, RequestCode.GROUP_STATUS)
+    response = await session.request(addr, RequestCode.GROUP_STATUS, {"group": group} if group else None)
     declared = GroupStatus.from_json(response.body)
     own = declared.replicas.get(declared.answeredBy)
     if own is None:

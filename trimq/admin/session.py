@@ -36,6 +36,7 @@ __all__ = [
     "ReplicaAddress",
     "Session",
     "all_groups",
+    "if_supported",
     "in_parallel",
     "leader_of",
     "leaders",
@@ -125,6 +126,16 @@ def strict() -> Iterator[None]:
         yield
     finally:
         _gaps.reset(token)
+
+
+async def if_supported(call: Awaitable[T]) -> T | None:
+    """None if the broker lacks the request, as Apache's brokers and earlier versions of trimq may."""
+    try:
+        return await call
+    except BrokerError as error:
+        if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            return None
+        raise
 
 
 def leader_of(broker: BrokerData) -> str | None:

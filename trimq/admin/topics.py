@@ -282,9 +282,9 @@ class TopicAdmin(AdminBase):
                 totals[name] = TopicTotal(known.messages + end - first, known.received + end)
         return totals
 
-    async def topic_info(self, name: str) -> TopicInfo:
+    async def topic_info(self, name: str, *, cluster: str | None = None, broker: str | None = None) -> TopicInfo:
         """One topic's settings. Raises `NoRoute` if it does not exist."""
-        holders = await self._holders(name, None, None, required=False)
+        holders = await self._holders(name, cluster, broker, required=False)
         for info in await self._infos(holders, name):
             return info
         raise _no_topic(name)
@@ -316,7 +316,7 @@ class TopicAdmin(AdminBase):
         self, name: str, *, cluster: str | None = None, broker: str | None = None
     ) -> list[QueueRange]:
         """The offsets in each queue of a topic; empty if it does not exist."""
-        return await queue_ranges(self.session, name, await self._selected(name, cluster, broker))
+        return await queue_ranges(self.session, name, await self._selected(cluster, broker, name))
 
     async def topic_readers(self, name: str, *, cluster: str | None = None, broker: str | None = None) -> list[str]:
         """The consumer groups that subscribe to a topic or have offsets in it."""
@@ -440,10 +440,6 @@ class TopicAdmin(AdminBase):
             raise NoRoute(f"the messages are deleted, but a name server still has the topic: {'; '.join(still)}")
         return outcomes
 
-    async def _selected(self, topic: str, cluster: str | None, broker: str | None) -> dict[str, str]:
-        """Unlike a change, a read covers all clusters when none is named."""
-        return await (leaders(self.session, None, broker) if broker else self.session.leaders(cluster, topic=topic))
-
     async def _holders(
         self, topic: str, cluster: str | None, broker: str | None, *, required: bool = True
     ) -> dict[str, str]:
@@ -455,7 +451,7 @@ class TopicAdmin(AdminBase):
                 if leader_of(each) is None and cluster in (None, each.cluster):
                     raise NoRoute(f"{each.brokerName} has {topic} and no leader", advice="wait for an election")
         else:
-            targets = await self._selected(topic, cluster, broker)
+            targets = await self._selected(cluster, broker, topic)
         with strict() if required else nullcontext():
             stats = await self.session.read_each(partial(queue_offsets, self.session, topic), targets)
         holders = {name: targets[name] for name, found in stats.items() if found is not None}

@@ -7,25 +7,32 @@ that in a set, `left_out`, which the commands print.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
-from functools import partial
+from collections.abc import Awaitable, Collection, Mapping, Sequence
+from dataclasses import asdict
 
 import msgspec
 
 import trimq
-from trimq.backup.cluster import AT_ONCE, BrokerLayout, is_trimq, replica_groups_of
-from trimq.client.connection import refusal
+from trimq.admin.catalog import catalog_at, merge_at
+from trimq.admin.history import (
+    Schedule,
+    StoredSchedule,
+    cut_places,
+    cuts_at,
+    get_schedule,
+    put_schedule,
+    restore_cut,
+    schedules_at,
+)
+from trimq.admin.replica_groups import is_trimq, is_unsupported
+from trimq.admin.session import if_supported
+from trimq.backup.cluster import AT_ONCE, BrokerLayout, replica_groups_of
 from trimq.client.timing import side_by_side
-from trimq.errors import BadRequest
+from trimq.errors import BadRequest, BrokerError
 from trimq.message.names import LOGICAL_GROUP
-from trimq.remoting.catalog import merge_catalog, read_catalog
-from trimq.wire.body.base import convert_body, decode_body
+from trimq.wire.body.base import convert_body
 from trimq.wire.body.catalog import ACCOUNT, TOPIC, AccountRecord, CatalogEntry, combine
-from trimq.wire.body.history import CutRow, Places, RestoredCut
-from trimq.wire.body.timers import ScheduleRow
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command
-from trimq.wire.signature import Credentials
+from trimq.wire.body.history import CutRow, RestoredCut
 
 __all__ = [
     "ACCOUNTS",
@@ -94,21 +101,6 @@ class SavedCatalog(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-async def _call(mq: trimq.Client, broker: str, request: Command) -> Command:
-    """The response of a broker's leader: success, or that it lacks the request. Raises any other refusal."""
-    response = await mq.instance.call(broker, request)
-    if response.code == ResponseCode.INVALID_PARAMETER:
-        raise BadRequest(f"{broker} refuses: {response.remark}")
-    if response.code not in (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED):
-        raise refusal(response, broker)
-    return response
-
-
-async def _request(mq: trimq.Client, broker: str, code: RequestCode, body: bytes = b"", **ext: str) -> Command | None:
-    response = await _call(mq, broker, Command(code=code, ext=ext, body=body))
-    return response if response.code == ResponseCode.SUCCESS else None
-
-
 # --- reading
 
 
@@ -128,8 +120,8 @@ async def read_entries(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], le
     """The catalog's entries for the topics and consumer groups of these brokers."""
     entries: list[CatalogEntry] = []
     for group in sorted(brokers.keys() - {LOGICAL_GROUP}):
-        found = await read_catalog(partial(_call, mq, group))
-        if found is None and await is_trimq(mq, group):
+        found = await catalog_at(mq.admin.session, group)
+        if found is None and await is_trimq(mq.admin.session, group):
             left_out.add(SUBSCRIPTIONS)
         entries += found or ()
     saved = SavedCatalog(entries=[each for each in combine(entries) if each.kind not in (ACCOUNT, TOPIC)])
@@ -140,36 +132,22 @@ async def read_entries(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], le
 async def _read_schedules(
     mq: trimq.Client, group: str, topics: Collection[str], logical: Collection[str], left_out: set[str]
 ) -> list[SavedSchedule]:
-    async def read(row: ScheduleRow) -> list[SavedSchedule]:
-        found = await _request(mq, group, RequestCode.GET_SCHEDULE, topic=row.topic, name=row.name)
-        if found is None:
-            left_out.add(SCHEDULES)
-        if found is None or "cron" not in found.ext:  # it was cancelled meanwhile
-            return []
-        ext, broker = found.ext, LOGICAL_GROUP if row.topic in logical else group
-        return [
-            SavedSchedule(
-                broker=broker,
-                topic=row.topic,
-                name=row.name,
-                cron=ext["cron"],
-                zone=ext["zone"],
-                properties=ext.get("properties", ""),
-                flag=int(ext["flag"]),
-                body=bytes(found.body),
-            )
-        ]
+    async def read(schedule: Schedule) -> list[SavedSchedule]:
+        found = await get_schedule(mq.admin.session, schedule)
+        broker = LOGICAL_GROUP if schedule.topic in logical else group
+        return [SavedSchedule(broker=broker, **asdict(found))] if found else []
 
-    listed = await _request(mq, group, RequestCode.LIST_SCHEDULES)
-    rows = [row for row in decode_body(listed.body, list[ScheduleRow]) if row.topic in topics] if listed else []
-    return [each for found in await side_by_side(read, rows, most=AT_ONCE) for each in found]
+    listed = [each for each in await if_supported(schedules_at(mq.admin.session, group)) or () if each.topic in topics]
+    found = await if_supported(side_by_side(read, listed, most=AT_ONCE))
+    if found is None:
+        left_out.add(SCHEDULES)
+    return [each for part in found or () for each in part]
 
 
 async def _read_cuts(mq: trimq.Client, groups: Sequence[str], topics: Collection[str]) -> list[SavedCut]:
     parts: dict[tuple[str, int], dict[str, CutRow]] = {}
     for group in groups:
-        listed = await _request(mq, group, RequestCode.LIST_CUTS)
-        for row in decode_body(listed.body, list[CutRow]) if listed else ():
+        for row in await if_supported(cuts_at(mq.admin.session, group)) or ():
             parts.setdefault((row.name, row.token), {})[group] = row
     cuts = []
     for (name, token), rows in sorted(parts.items()):
@@ -179,8 +157,7 @@ async def _read_cuts(mq: trimq.Client, groups: Sequence[str], topics: Collection
             continue
         ends: dict[tuple[str, str, int], int] = {}
         for group in rows:
-            found = await _request(mq, group, RequestCode.READ_CUT, name=name)
-            for topic, broker, queue, offset in Places.from_json(found.body).offsets if found else ():
+            for topic, broker, queue, offset in (await cut_places(mq.admin.session, group, name)).offsets:
                 if topic in topics:  # each replica group that a logical queue was in reports it
                     ends[topic, broker, queue] = max(offset, ends.get((topic, broker, queue), 0))
         listed_ends = [(*queue, offset) for queue, offset in sorted(ends.items())]
@@ -190,11 +167,9 @@ async def _read_cuts(mq: trimq.Client, groups: Sequence[str], topics: Collection
 
 async def read_accounts(mq: trimq.Client, groups: Collection[str]) -> list[CatalogEntry]:
     """All accounts with their secrets. Raises `Denied` unless the client has logged in as an admin."""
-    login = mq.instance.remoting.credentials
     entries: list[CatalogEntry] = []
     for group in sorted(groups):
-        secret, challenge = login.secret if login else "", f"{mq.instance.rng.getrandbits(128):x}"
-        found = await read_catalog(partial(_call, mq, group), secret=secret, challenge=challenge)
+        found = await catalog_at(mq.admin.session, group, challenge=f"{mq.instance.rng.getrandbits(128):x}")
         if found is None:
             raise BadRequest(f"{group} does not hand out its accounts", advice="upgrade it, or leave --accounts out")
         entries += found
@@ -209,7 +184,7 @@ async def put_entries(
 ) -> None:
     """Merge them into the replica groups behind these broker names. Their topics must exist by now."""
     for group in sorted({group for name in brokers for group in await replica_groups_of(mq, name)}) if entries else ():
-        merged = await merge_catalog(partial(_call, mq, group), entries, restore=True)
+        merged = await merge_at(mq.admin.session, group, entries, restore=True)
         if merged is None and any(each.topic for each in entries):
             left_out.add(SUBSCRIPTIONS)
 
@@ -220,15 +195,13 @@ async def put_schedules(
     """Declare those that the cluster does not have. Returns how many of them it has now."""
     known: set[tuple[str, str]] = set()
     for group in await replica_groups_of(mq, LOGICAL_GROUP) if schedules else ():
-        listed = await _request(mq, group, RequestCode.LIST_SCHEDULES)
-        known |= {(row.topic, row.name) for row in decode_body(listed.body, list[ScheduleRow])} if listed else set()
+        known |= {(it.topic, it.name) for it in await if_supported(schedules_at(mq.admin.session, group)) or ()}
     count = 0
     for each in schedules:
         if (each.topic, each.name) not in known:
             group = await mq.instance.routes.find_owner(trimq.Queue(each.topic, pairs[each.broker], 0))
-            ext = {"topic": each.topic, "name": each.name, "cron": each.cron, "zone": each.zone}
-            ext |= {"properties": each.properties, "flag": str(each.flag)}
-            if not await _put(mq, group, Command(code=RequestCode.PUT_SCHEDULE, ext=ext, body=each.body)):
+            stored = StoredSchedule(each.topic, each.name, each.cron, each.zone, each.properties, each.flag, each.body)
+            if not await _put(put_schedule(mq.admin.session, group, stored)):
                 left_out.add(SCHEDULES)
                 continue
         count += 1
@@ -243,20 +216,24 @@ async def put_cut(
     row = CutRow(name=cut.name, token=cut.token, atMs=cut.at_ms, groups=groups)
     for group in groups:
         own = [(q.topic, q.id, end) for q, end in sorted(ends.items()) if end and q.group in (group, LOGICAL_GROUP)]
-        body = RestoredCut(cut=row, topics=sorted(topics), ends=own).to_json()
-        if not await _put(mq, group, Command(code=RequestCode.RESTORE_CUT, body=body)):
+        if not await _put(restore_cut(mq.admin.session, group, RestoredCut(cut=row, topics=sorted(topics), ends=own))):
             left_out.add(CUTS)
             return False
     return True
 
 
-async def _put(mq: trimq.Client, broker: str, request: Command) -> bool:
+async def _put(change: Awaitable[None]) -> bool:
     """False if the broker cannot have it; the messages have been copied, and the rest should be too."""
     try:
-        return (await _call(mq, broker, request)).code == ResponseCode.SUCCESS
+        await change
     except BadRequest as error:
         log.warning("%s", error.message)
         return False
+    except BrokerError as error:
+        if not is_unsupported(error):
+            raise
+        return False
+    return True
 
 
 async def put_accounts(mq: trimq.Client, accounts: Sequence[CatalogEntry]) -> list[str]:
@@ -265,7 +242,7 @@ async def put_accounts(mq: trimq.Client, accounts: Sequence[CatalogEntry]) -> li
     In a cluster without accounts the client goes on as one of the restored admins.
     """
     groups = await replica_groups_of(mq, LOGICAL_GROUP) if accounts else []
-    catalogs = [await read_catalog(partial(_call, mq, group)) for group in groups]
+    catalogs = [await catalog_at(mq.admin.session, group) for group in groups]
     if None in catalogs:
         raise BadRequest(
             f"{groups[catalogs.index(None)]} takes no accounts from a backup", advice="upgrade it, or use account apply"
@@ -277,8 +254,8 @@ async def put_accounts(mq: trimq.Client, accounts: Sequence[CatalogEntry]) -> li
         records = {each.name: convert_body(each.value, AccountRecord) for each in wanted}
         for name, record in records.items():
             if record.admin and not record.disabled and record.secrets:
-                mq.instance.remoting.log_in(Credentials(name, record.secrets[0][0]))
+                mq.admin.session.log_in(name, record.secrets[0][0])
                 break
     for group in groups:
-        await merge_catalog(partial(_call, mq, group), wanted)
+        await merge_at(mq.admin.session, group, wanted)
     return sorted(deleted)

@@ -4,39 +4,33 @@ A broker name has topics, groups and offsets of its own, so they are kept by bro
 under their own, `LOGICAL_GROUP`, wherever they are: another cluster spreads them over the groups that it has.
 """
 
-# ruff: noqa: RUF012  (msgspec gives each value a dict of its own)
-
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
 
 import trimq
+from trimq.admin.consumers import all_progress_at, connected, group_table, put_group
 from trimq.admin.placement import Placement, even_shares, not_drained
-from trimq.admin.replica_groups import ClusterGroup
+from trimq.admin.replica_groups import ClusterGroup, is_trimq
 from trimq.admin.session import Session
-from trimq.client.connection import Instance, refusal
+from trimq.admin.topics import put_config, queue_offsets, system_topics, topic_table
 from trimq.client.requests import BrokerApi
 from trimq.client.timing import side_by_side
 from trimq.errors import BadRequest, NoRoute, group_is_down
 from trimq.message.names import LOGICAL_GROUP, group_of_retry, is_reserved, is_system_group, is_system_topic
-from trimq.wire.body.base import UNSET, Body, decode_body, encode_body
-from trimq.wire.body.route import TopicList
-from trimq.wire.body.stats import TopicStatsTable, read_consume_stats_list
+from trimq.wire.body.base import UNSET
 from trimq.wire.body.topic_config import (
     CLEANUP_POLICY,
     COMPACTION,
     KEEP_BYTES,
     KEEP_TIME,
     TopicConfig,
-    TopicConfigTable,
 )
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command
-from trimq.wire.headers.admin import ConsumerConnectionHeader, CreateTopicHeader
 
 __all__ = [
     "AT_ONCE",
@@ -47,8 +41,6 @@ __all__ = [
     "define",
     "describe",
     "has_members",
-    "invoke",
-    "is_trimq",
     "replica_groups",
     "replica_groups_of",
     "restrict",
@@ -98,10 +90,6 @@ class QueueSpan(msgspec.Struct, frozen=True, order=True):
         return trimq.Queue(self.topic, self.broker, self.queue)
 
 
-class _Groups(Body, frozen=True, kw_only=True):
-    subscriptionGroupTable: dict[str, dict[str, Any]] = {}  # Any: as above
-
-
 async def replica_groups(mq: trimq.Client, topics: Collection[str] = ()) -> Sequence[ClusterGroup]:
     """The running replica groups. Raises `NoRoute` if one is down; with `topics`, only if it had one of them."""
     cluster = await mq.admin.cluster()
@@ -118,10 +106,14 @@ async def describe(mq: trimq.Client, only: Collection[str] = ()) -> dict[str, Br
     """All broker names of a cluster; `only`: nothing but these topics, and the groups that read them."""
     groups = await replica_groups(mq, only)
     logical = {
-        topic for group in groups for topic in (await _topics(mq.instance, group.name)).topicQueueMappingInfoMap or ()
+        topic
+        for group in groups
+        for topic in (await topic_table(mq.admin.session, group.name)).topicQueueMappingInfoMap or ()
     }
     placements = {topic: await _placement(mq, topic) for topic in sorted(logical) if belongs_to(topic, only)}
-    brokers = {group.name: await _describe_broker(mq.instance, group.name, group.cluster, only) for group in groups}
+    brokers = {
+        group.name: await _describe_broker(mq.admin.session, group.name, group.cluster, only) for group in groups
+    }
     if placements:
         brokers[LOGICAL_GROUP] = await _logical(mq, brokers, placements)
     return brokers
@@ -150,7 +142,7 @@ async def _logical(
 
 
 async def _placement(mq: trimq.Client, topic: str) -> Placement:
-    return await Placement.of(Session(mq.instance.remoting, ";".join(mq.instance.namesrv.addresses)), topic)
+    return await Placement.of(mq.admin.session, topic)
 
 
 async def replica_groups_of(mq: trimq.Client, name: str) -> list[str]:
@@ -158,24 +150,18 @@ async def replica_groups_of(mq: trimq.Client, name: str) -> list[str]:
     return [group.name for group in (await mq.admin.cluster()).groups] if name == LOGICAL_GROUP else [name]
 
 
-async def _topics(instance: Instance, name: str) -> TopicConfigTable:
-    return TopicConfigTable.from_json(await _invoke(instance, name, RequestCode.GET_ALL_TOPIC_CONFIG))
-
-
-async def _describe_broker(instance: Instance, name: str, cluster: str, only: Collection[str]) -> BrokerLayout:
+async def _describe_broker(session: Session, name: str, cluster: str, only: Collection[str]) -> BrokerLayout:
     """Offsets first: what is counted of the queues afterwards includes every message that they have passed."""
-    stats = read_consume_stats_list(
-        await _invoke(instance, name, RequestCode.GET_BROKER_CONSUME_STATS, isOrder="false")
-    )
+    stats = await all_progress_at(session, name)
     offsets: dict[str, dict[str, dict[int, int]]] = {}
     for group, listed in stats.items():
         for each in listed:
             for mq, found in each.offsetTable.items():
                 if not is_system_group(group) and belongs_to(mq.topic, only):
                     offsets.setdefault(group, {}).setdefault(mq.topic, {})[mq.queueId] = found.consumerOffset
-    settings = decode_body(await _invoke(instance, name, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG), _Groups)
-    own = TopicList.from_json(await _invoke(instance, name, RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)).topicList
-    topics = await _topics(instance, name)
+    settings = await group_table(session, name)
+    own = await system_topics(session, name)
+    topics = await topic_table(session, name)
     table = topics.topicConfigTable
     hidden = {*own, cluster, name, *(topics.topicQueueMappingInfoMap or ())}
     return BrokerLayout(
@@ -187,7 +173,7 @@ async def _describe_broker(instance: Instance, name: str, cluster: str, only: Co
         },
         groups={
             group: config
-            for group, config in sorted(settings.subscriptionGroupTable.items())
+            for group, config in sorted(settings.items())
             if not is_system_group(group) and (not only or group in offsets)
         },
         offsets=offsets,
@@ -206,24 +192,6 @@ def belongs_to(topic: str, only: Collection[str]) -> bool:
     return not only or topic in only or topic.partition("+")[2] in only
 
 
-async def invoke(instance: Instance, broker: str, command: Command) -> Command:
-    """The answer of a broker's leader. Raises its refusal."""
-    response = await instance.call(broker, command)
-    if response.code != ResponseCode.SUCCESS:
-        raise refusal(response, broker)
-    return response
-
-
-async def _invoke(instance: Instance, broker: str, code: RequestCode, body: bytes = b"", **ext: str) -> bytes:
-    return (await invoke(instance, broker, Command(code=code, ext=ext, body=body))).body
-
-
-async def is_trimq(mq: trimq.Client, broker: str) -> bool:
-    """Whether a broker is trimq."""
-    response = await mq.instance.call(broker, Command(code=RequestCode.GROUP_STATUS))
-    return response.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED
-
-
 async def spans(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> list[QueueSpan]:
     """What each readable queue of these topics holds now."""
 
@@ -233,8 +201,8 @@ async def spans(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> list[Q
             api, count = BrokerApi(mq.instance), brokers[name].topics[topic].readQueueNums
             queues = [trimq.Queue(topic, name, number) for number in range(count)]
             return [QueueSpan(topic, name, q.id, await api.first_offset(q), await api.end_offset(q)) for q in queues]
-        body = await _invoke(mq.instance, name, RequestCode.GET_TOPIC_STATS_INFO, topic=topic)
-        table = TopicStatsTable.from_json(body).offsetTable
+        if (table := await queue_offsets(mq.admin.session, topic, name)) is None:
+            raise NoRoute(f"{name} does not know the topic {topic}", advice="it was deleted meanwhile")
         return [QueueSpan(topic, name, queue.queueId, at.minOffset, at.maxOffset) for queue, at in table.items()]
 
     places = [(name, topic) for name, broker in brokers.items() for topic in broker.topics]
@@ -243,14 +211,14 @@ async def spans(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> list[Q
 
 async def define(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
     """Make the topics and consumer groups that a broker does not have; topics can be written until `restrict`."""
-    instance = mq.instance
+    session = mq.admin.session
     if name == LOGICAL_GROUP:
         await _define_logical(mq, broker)
         return
-    table = (await _topics(instance, name)).topicConfigTable
+    table = (await topic_table(session, name)).topicConfigTable
 
     async def topic(config: TopicConfig) -> None:
-        await _put_topic(instance, name, config, WRITABLE)
+        await _put_topic(session, name, config, WRITABLE)
 
     def lacks(config: TopicConfig) -> bool:
         there = table.get(config.topicName)
@@ -258,20 +226,16 @@ async def define(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
 
     if there := next((table[each] for each in broker.topics if each in table), None):
         # Changes nothing, but goes through the log: after it, all that an interrupted copy sent can be read.
-        await _put_topic(instance, name, there, there.perm)
+        await _put_topic(session, name, there, there.perm)
     await side_by_side(topic, [config for config in broker.topics.values() if lacks(config)], most=AT_ONCE)
-    known = decode_body(await _invoke(instance, name, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG), _Groups)
-
-    async def group(config: Mapping[str, Any]) -> None:  # Any: as above
-        await _invoke(instance, name, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, encode_body(config))
-
-    new = [config for group, config in broker.groups.items() if group not in known.subscriptionGroupTable]
-    await side_by_side(group, new, most=AT_ONCE)
+    known = await group_table(session, name)
+    new = [config for group, config in broker.groups.items() if group not in known]
+    await side_by_side(partial(put_group, session, name), new, most=AT_ONCE)
 
 
 async def _define_logical(mq: trimq.Client, broker: BrokerLayout) -> None:
     groups = await replica_groups_of(mq, LOGICAL_GROUP)
-    if not all([await is_trimq(mq, group) for group in groups]):
+    if not all([await is_trimq(mq.admin.session, group) for group in groups]):
         raise BadRequest(
             f"topics with logical queues go to trimq brokers only: {', '.join(broker.topics)}",
             advice="name the other topics with --topic",
@@ -283,7 +247,7 @@ async def _define_logical(mq: trimq.Client, broker: BrokerLayout) -> None:
             placement.check(takers)
             await placement.change(even_shares(placement.owners, config.writeQueueNums, takers))
         for group, own in (await _by_group(mq, config)).items():
-            await _put_topic(mq.instance, group, own, WRITABLE)
+            await _put_topic(mq.admin.session, group, own, WRITABLE)
         await mq.instance.routes.refresh(topic)
     for group in groups:
         await define(mq, group, BrokerLayout(cluster=broker.cluster, groups=broker.groups))
@@ -301,27 +265,17 @@ async def restrict(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
     """Give topics the permission and the limits that they had, which would have been in the way of the copy."""
     for config in broker.topics.values():
         limited = any(config.attributes.get(key, "-1") != "-1" for key in _LIMITS)
-        if limited and name != LOGICAL_GROUP and not await is_trimq(mq, name):
+        if limited and name != LOGICAL_GROUP and not await is_trimq(mq.admin.session, name):
             log.warning("%s is no trimq broker: %s has no limits of its own there", name, config.topicName)
             limited = False
         if config.perm != WRITABLE or limited:
             for group, own in (await _by_group(mq, config) if name == LOGICAL_GROUP else {name: config}).items():
-                await _put_topic(mq.instance, group, own, config.perm, limited=limited)
+                await _put_topic(mq.admin.session, group, own, config.perm, limited=limited)
 
 
-async def _put_topic(instance: Instance, broker: str, config: TopicConfig, perm: int, *, limited: bool = False) -> None:
-    attributes = {key: value for key, value in config.attributes.items() if limited or key not in _LIMITS}
-    header = CreateTopicHeader(
-        topic=config.topicName,
-        read_queue_nums=config.readQueueNums,
-        write_queue_nums=config.writeQueueNums,
-        perm=perm,
-        topic_filter_type=config.topicFilterType,
-        topic_sys_flag=config.topicSysFlag,
-        order=config.order,
-        attributes=",".join(f"+{key}={value}" for key, value in sorted(attributes.items())),
-    )
-    await _invoke(instance, broker, RequestCode.UPDATE_AND_CREATE_TOPIC, b"", **header.to_ext())
+async def _put_topic(session: Session, broker: str, config: TopicConfig, perm: int, *, limited: bool = False) -> None:
+    attributes = [f"+{key}={it}" for key, it in sorted(config.attributes.items()) if limited or key not in _LIMITS]
+    await put_config(session, broker, config, perm=perm, attributes=",".join(attributes))
 
 
 async def set_offsets(
@@ -350,7 +304,4 @@ async def set_offsets(
 
 async def has_members(mq: trimq.Client, group: str, broker: str) -> bool:
     """Whether a consumer group has consumers that are registered with a broker."""
-    ext = ConsumerConnectionHeader(consumer_group=group).to_ext()
-    request = Command(code=RequestCode.GET_CONSUMER_CONNECTION_LIST, ext=ext)
-    responses = [await mq.instance.call(name, request) for name in await replica_groups_of(mq, broker)]
-    return any(response.code == ResponseCode.SUCCESS for response in responses)
+    return any([await connected(mq.admin.session, group, name) for name in await replica_groups_of(mq, broker)])

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
 
 from msgspec.structs import replace
 
 import trimq
-from trimq.backup.cluster import BrokerLayout, is_trimq, replica_groups
+from trimq.admin.catalog import catalog_at
+from trimq.admin.replica_groups import is_trimq
+from trimq.backup.cluster import BrokerLayout, replica_groups
 from trimq.errors import BadRequest
 from trimq.message.names import DEFAULT_TOPIC, LOGICAL_GROUP, group_of_retry, pop_retry_owners, retry_topic
 from trimq.message.pop import pop_retry_topic
-from trimq.remoting.catalog import read_catalog
 from trimq.wire.body.catalog import SUBSCRIPTION, CatalogEntry
 from trimq.wire.body.subscriptions import SubscriptionRecord
 
@@ -75,8 +75,8 @@ class Destination:
         if not owners:
             return broker
         here, topics, groups = self.pairs[name], dict(broker.topics), dict(broker.groups)
-        has_subscriptions = await read_catalog(partial(self.mq.instance.call, here), topics=[DEFAULT_TOPIC]) is not None
-        needs_groups = not has_subscriptions and await is_trimq(self.mq, here)
+        has_subscriptions = await catalog_at(self.mq.admin.session, here, topics=[DEFAULT_TOPIC]) is not None
+        needs_groups = not has_subscriptions and await is_trimq(self.mq.admin.session, here)
         for old, (group, topic) in owners.items():
             new = retry_topic(group, topic) if has_subscriptions else pop_retry_topic(topic, group)
             if new != old and new in topics:  # a cluster that was upgraded may have both

@@ -25,6 +25,7 @@ import anyio.to_thread
 import msgspec
 
 import trimq
+from trimq.admin.waiting import Waiting
 from trimq.backup.catalog import ACCOUNTS, put_cut, put_entries, put_schedules, read_entries, read_saved
 from trimq.backup.cluster import (
     AT_ONCE,
@@ -41,7 +42,6 @@ from trimq.backup.cluster import (
 )
 from trimq.backup.destination import Destination
 from trimq.backup.restore import OPTIONS, QueueCopier, ids_from, unique_id
-from trimq.backup.waiting import Waiting
 from trimq.client.producer import Producer, open_producer
 from trimq.client.timing import side_by_side
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError

@@ -25,6 +25,7 @@ import anyio
 import anyio.to_thread
 
 import trimq
+from trimq.admin.waiting import LEVELS_TOPIC, Waiting, destination
 from trimq.backup.archive import Manifest, delayed_file, load, load_accounts, queue_file, read_chunks
 from trimq.backup.catalog import ACCOUNTS, SavedCatalog, put_accounts, put_cut, put_entries, put_schedules
 from trimq.backup.cluster import (
@@ -39,7 +40,6 @@ from trimq.backup.cluster import (
 )
 from trimq.backup.destination import Destination, pair
 from trimq.backup.save import check
-from trimq.backup.waiting import LEVELS_TOPIC, Waiting, destination
 from trimq.client.options import ProducerOptions
 from trimq.client.producer import Producer, open_producer
 from trimq.client.timing import side_by_side

@@ -21,6 +21,7 @@ import anyio.to_thread
 import msgspec
 
 import trimq
+from trimq.admin.waiting import Waiting
 from trimq.backup.archive import (
     ACCOUNTS_FILE,
     Chunk,
@@ -37,7 +38,6 @@ from trimq.backup.archive import (
 )
 from trimq.backup.catalog import SavedCatalog, read_accounts, read_saved
 from trimq.backup.cluster import QueueSpan, belongs_to, describe, replica_groups, spans
-from trimq.backup.waiting import Waiting
 from trimq.client.timing import side_by_side
 from trimq.errors import BadInput, BadRequest, NoRoute
 from trimq.message.names import LOGICAL_GROUP

@@ -93,9 +93,11 @@ class Admin:
         """The offsets of every topic, summed over its queues. Topics that have never had a message may be absent."""
         return self._portal.call(self._inner.topic_totals, timeout)
 
-    def topic_info(self, name: str, *, timeout: float | None = None) -> TopicInfo:
+    def topic_info(
+        self, name: str, *, cluster: str | None = None, broker: str | None = None, timeout: float | None = None
+    ) -> TopicInfo:
         """One topic's settings. Raises `NoRoute` if it does not exist."""
-        return self._portal.call(partial(self._inner.topic_info, name), timeout)
+        return self._portal.call(partial(self._inner.topic_info, name, cluster=cluster, broker=broker), timeout)
 
     def topic_queues(
         self, name: str, *, cluster: str | None = None, broker: str | None = None, timeout: float | None = None
@@ -220,9 +222,11 @@ class Admin:
         """One consumer group's main settings. Raises `NoRoute` if it does not exist."""
         return self._portal.call(partial(self._inner.group_info, name), timeout)
 
-    def group_settings(self, name: str, *, timeout: float | None = None) -> dict[str, Settings]:
+    def group_settings(
+        self, name: str, *, cluster: str | None = None, broker: str | None = None, timeout: float | None = None
+    ) -> dict[str, Settings]:
         """A consumer group's whole configuration in each replica group that knows it. Raises `NoRoute` if none does."""
-        return self._portal.call(partial(self._inner.group_settings, name), timeout)
+        return self._portal.call(partial(self._inner.group_settings, name, cluster=cluster, broker=broker), timeout)
 
     def group_summaries(self, topic: str | None = None, *, timeout: float | None = None) -> list[Summary]:
         """Each consumer group's members and lag; with a topic, its lag in that topic."""

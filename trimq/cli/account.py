@@ -5,24 +5,27 @@ Each replica group keeps its accounts in its own log; a change goes to the leade
 
 from __future__ import annotations
 
-import os
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, TypeVar
 
 import click
+import trio
 
-from trimq.admin.accounts import RIGHTS, Rights, acl_of, allowed_actions, change_rights, new_secret, rights_of
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async
+from trimq.admin.accounts import RIGHTS, AccountChange, Rights, new_secret, rights_of, rights_text
+from trimq.admin.api import Admin
+from trimq.admin.inner_account import REMEDY, find_stranded
+from trimq.admin.session import ChangeFailed
+from trimq.admin.times import utc
+from trimq.cli.admin.common import with_admin
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
 from trimq.errors import TrimqError
-
-if TYPE_CHECKING:
-    from trimq.admin.session import Session
-    from trimq.wire.body.account import AclInfo
+from trimq.typed_text import decode
 
 __all__ = ["account"]
+
+T = TypeVar("T")
 
 
 def _rights_options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -45,28 +48,15 @@ def account() -> None:
     """
 
 
-async def _everywhere(
-    namesrv: str, work: Callable[[Session, str], Awaitable[None]], *, new_secret: bool = False
-) -> None:
-    """Run `work` at each leader, and fail at the first replica group that has none.
-
-    Such groups come last, so that an outage does not keep an account alive in the others; but first with a
-    `new_secret`, which is printed only on success.
-    """
-    from trimq.admin.session import open_session
-
-    async with open_session(namesrv) as session:
-        leaders = await session.leaders()
-        done: list[str] = []
-        for group in sorted(leaders, key=lambda name: (leaders[name] == name) != new_secret):
-            try:
-                await work(session, leaders[group])
-            except TrimqError:
-                if done:
-                    left = ", ".join(sorted(leaders.keys() - done))
-                    echo(f"done in {', '.join(done)}, but NOT in {left}: run this command again", err=True)
-                raise
-            done.append(group)
+async def _everywhere(change: Awaitable[T]) -> T:
+    """If a change fails after some replica groups have applied it, say which."""
+    try:
+        return await change
+    except ChangeFailed as error:
+        if done := ", ".join(each.broker for each in error.outcomes if each.error is None):
+            left = ", ".join(sorted(each.broker for each in error.outcomes if each.error is not None))
+            echo(f"done in {done}, but NOT in {left}: run this command again", err=True)
+        raise error.cause from None
 
 
 @account.command("add")
@@ -76,58 +66,31 @@ async def _everywhere(
 @click.option("--secret", help="One of your own, of 7 characters or more. It stays in the history of your shell.")
 @click.option("-b", "--broker", metavar="GROUP", help="In this replica group only: for one that was added later.")
 @namesrv_option
-def add(
-    name: str, send: tuple[str, ...], read: tuple[str, ...], use: tuple[str, ...], look: bool, admin: bool,
-    secret: str | None, broker: str | None, namesrv: str,
+@with_admin
+async def add(
+    library: Admin, name: str, send: tuple[str, ...], read: tuple[str, ...], use: tuple[str, ...], look: bool,
+    admin: bool, secret: str | None, broker: str | None,
 ) -> None:  # fmt: skip
     """Make an account, and print its secret once.
 
     One that reads and names no group may use the groups NAME and NAME-*.
     """
-    if read and not use:
-        use = (name, f"{name}-*")
-    run_async(partial(_add, namesrv, name, rights_of(send, read, use, look), admin, secret or new_secret(), broker))
-
-
-async def _add(namesrv: str, name: str, rights: Rights, admin: bool, secret: str, broker: str | None) -> None:
-    from trimq.admin.session import leaders, open_session
-    from trimq.wire.body.account import UserInfo
-    from trimq.wire.codes import RequestCode
-
-    body = UserInfo(username=name, password=secret, userType="Super" if admin else "Normal").to_json()
-
-    async def work(session: Session, leader: str) -> None:
-        await session.request(leader, RequestCode.AUTH_CREATE_USER, {"username": name}, body)
-        if admin and not session.logged_in:
-            session.log_in(name, secret)  # it was the first
-        if rights:
-            await change_rights(session, leader, name, rights)
-
-    if broker is None:
-        await _everywhere(namesrv, work, new_secret=True)
-    else:
-        async with open_session(namesrv) as session:
-            for leader in (await leaders(session, None, broker)).values():
-                await work(session, leader)
+    rights = rights_of(send, read, (name, f"{name}-*") if read and not use else use, look)
+    secret = await _everywhere(library.create_account(name, rights=rights, admin=admin, secret=secret, broker=broker))
     echo(f"user    {name}", f"secret  {secret}    (shown only now)", "")
     echo(f'Python  trimq.connect(..., user="{name}", secret="...")   or TRIMQ_USER, TRIMQ_SECRET')
     echo(f'Java    new AclClientRPCHook(new SessionCredentials("{name}", "..."))')
     echo(f'Go      WithCredentials(primitive.Credentials{{AccessKey: "{name}", SecretKey: "..."}})')
     if admin:
-        await _warn_of_stranded_queues(namesrv, name, secret)
+        await _warn_of_stranded_queues(library)
 
 
-async def _warn_of_stranded_queues(namesrv: str, admin: str, secret: str) -> None:
-    from trimq.admin.inner_account import REMEDY, find_stranded
-    from trimq.admin.session import open_session
-
-    async with open_session(namesrv) as session:
-        session.log_in(admin, secret)
-        try:
-            groups = ", ".join(await find_stranded(session))
-        except TrimqError as error:
-            echo(f"warning: logical queues could not be checked, run trimq doctor: {error}", err=True)
-            return
+async def _warn_of_stranded_queues(admin: Admin) -> None:
+    try:
+        groups = ", ".join(await find_stranded(admin.session))
+    except TrimqError as error:
+        echo(f"warning: logical queues could not be checked, run trimq doctor: {error}", err=True)
+        return
     if groups:
         echo(
             f"warning: logical queues of {groups} cannot be read in full or moved, since brokers have no account with"
@@ -137,24 +100,17 @@ async def _warn_of_stranded_queues(namesrv: str, admin: str, secret: str) -> Non
 
 
 def _grant_or_revoke(take: bool) -> Callable[..., None]:
-    def command(
-        name: str, send: tuple[str, ...], read: tuple[str, ...], use: tuple[str, ...], look: bool, namesrv: str
+    @with_admin
+    async def command(
+        admin: Admin, name: str, send: tuple[str, ...], read: tuple[str, ...], use: tuple[str, ...], look: bool
     ) -> None:
         rights = rights_of(send, read, use, look)
         if not rights:
             fail("name a right: --send, --read, --use or --look")
-
-        async def work(session: Session, leader: str) -> None:
-            await change_rights(session, leader, name, rights, take=take)
-
-        run_async(partial(_everywhere, namesrv, work))
-        echo(f"{'taken from' if take else 'given to'} {name}: {_listed(rights)}")
+        await _everywhere(admin.revoke(name, rights) if take else admin.grant(name, rights))
+        echo(f"{'taken from' if take else 'given to'} {name}: {rights_text(rights)}")
 
     return command
-
-
-def _listed(rights: Iterable[tuple[str, str]]) -> str:
-    return ", ".join(f"{action} {resource}" for resource, action in rights)
 
 
 for _name, _take, _help in (
@@ -165,25 +121,14 @@ for _name, _take, _help in (
     account.command(_name, help=_help)(_command)
 
 
-def _user_change(name: str, namesrv: str, **change: object) -> None:
-    from trimq.wire.body.account import UserInfo
-    from trimq.wire.codes import RequestCode
-
-    body = UserInfo(username=name, **change).to_json()  # type: ignore[arg-type]  # fields of the body
-
-    async def work(session: Session, leader: str) -> None:
-        await session.request(leader, RequestCode.AUTH_UPDATE_USER, {"username": name}, body)
-
-    run_async(partial(_everywhere, namesrv, work, new_secret="password" in change))
-
-
 @account.command("disable")
 @click.argument("name")
 @click.option("--undo", is_flag=True, help="Let it in again.")
 @namesrv_option
-def disable(name: str, undo: bool, namesrv: str) -> None:
+@with_admin
+async def disable(admin: Admin, name: str, undo: bool) -> None:
     """Refuse an account from now on, on open connections too."""
-    _user_change(name, namesrv, userStatus="enable" if undo else "disable")
+    await _everywhere(admin.enable_account(name, undo))
 
 
 @account.command("rotate")
@@ -191,97 +136,79 @@ def disable(name: str, undo: bool, namesrv: str) -> None:
 @click.option("--finish", is_flag=True, help="End the older secret. Refused while it was used within the last hour.")
 @click.option("--force", is_flag=True, help="... end it all the same.")
 @namesrv_option
-def rotate(name: str, finish: bool, force: bool, namesrv: str) -> None:
+@with_admin
+async def rotate(admin: Admin, name: str, finish: bool, force: bool) -> None:
     """Give an account a second secret; the older one stays valid until --finish."""
     if finish:
-        _user_change(name, namesrv, finish=True, force=force)
+        await _everywhere(admin.finish_rotation(name, force=force))
         return
-    secret = new_secret()
-    _user_change(name, namesrv, password=secret, rotate=True)
-    echo(f"secret  {secret}    (shown only now)")
+    echo(f"secret  {await _everywhere(admin.rotate_secret(name))}    (shown only now)")
     echo(f"Change its clients, then: trimq account rotate {name} --finish")
 
 
 @account.command("remove")
 @click.argument("name")
 @namesrv_option
-def remove(name: str, namesrv: str) -> None:
+@with_admin
+async def remove(admin: Admin, name: str) -> None:
     """Delete an account with its rights."""
-    from trimq.wire.codes import RequestCode
-
-    async def work(session: Session, leader: str) -> None:
-        await session.request(leader, RequestCode.AUTH_DELETE_USER, {"username": name})
-
-    run_async(partial(_everywhere, namesrv, work))
+    await _everywhere(admin.delete_account(name))
 
 
 @account.command("list")
 @namesrv_option
 @json_option
-def list_accounts(namesrv: str, as_json: bool) -> None:
+@with_admin
+async def list_accounts(admin: Admin, as_json: bool) -> None:
     """All accounts and what they may do, per replica group."""
-    run_async(partial(_list, namesrv, as_json))
+    rows = [
+        [
+            group,
+            each.name,
+            "disabled" if not each.enabled else "admin" if each.admin else "",
+            len(each.secrets) or 1,
+            "; ".join(map(str, each.rules)),
+        ]
+        for group in await admin.session.leaders()
+        for each in await admin.accounts(broker=group)
+    ]
+    _print_rows(["group", "account", "kind", "secrets", "rights"], rows, as_json)
 
 
-async def _list(namesrv: str, as_json: bool) -> None:
-    from trimq.admin.session import open_session
-    from trimq.wire.body.account import AclInfo, UserInfo
-    from trimq.wire.body.base import decode_body
-    from trimq.wire.codes import RequestCode
-
-    rows = []
-    async with open_session(namesrv) as session:
-        for group, leader in (await session.leaders()).items():
-            users = decode_body((await session.request(leader, RequestCode.AUTH_LIST_USER)).body, list[UserInfo])
-            acls = decode_body((await session.request(leader, RequestCode.AUTH_LIST_ACL)).body, list[AclInfo])
-            rights = {acl.subject: _shown(acl) for acl in acls}
-            for user in users:
-                kind = "admin" if user.userType == "Super" else ""
-                state = "disabled" if user.userStatus == "disable" else kind
-                secrets = len(user.secrets) if isinstance(user.secrets, list) else 1
-                rows.append([group, user.username, state, secrets, rights.get(f"User:{user.username}", "")])
-    columns = ["group", "account", "kind", "secrets", "rights"]
+def _print_rows(columns: list[str], rows: list[list[Any]], as_json: bool) -> None:
     if as_json:
         print_json([dict(zip(columns, row, strict=True)) for row in rows])
-        return
-    print_table(columns, rows)
+    else:
+        print_table(columns, rows)
 
 
 @account.command("show")
 @click.argument("name")
 @namesrv_option
-def show(name: str, namesrv: str) -> None:
+@with_admin
+async def show(admin: Admin, name: str) -> None:
     """One account: its rights, how old its secrets are, and whether an older one is still in use."""
-    run_async(partial(_show, namesrv, name))
-
-
-async def _show(namesrv: str, name: str) -> None:
-    from trimq.wire.body.account import UserInfo
-    from trimq.wire.codes import RequestCode
-
-    async def work(session: Session, leader: str) -> None:
-        response = await session.request(leader, RequestCode.AUTH_GET_USER, {"username": name})
-        if not response.body:
+    for group, leader in sorted((await admin.session.leaders()).items(), key=lambda each: each[0] == each[1]):
+        found = await admin.account(name, broker=group)
+        if found is None:
             echo(f"{leader}: there is no account {name}")
-            return
-        user = UserInfo.from_json(response.body)
-        acl = await acl_of(session, leader, name)
-        echo(f"{leader}: {user.userType}, {user.userStatus}d; {_shown(acl) if acl else 'no rights of its own'}")
-        for number, secret in enumerate(user.secrets if isinstance(user.secrets, list) else ()):
-            since = f"{datetime.fromtimestamp(secret.sinceMs / 1000, UTC):%Y-%m-%d %H:%M}"
+            continue
+        kind, state = "Super" if found.admin else "Normal", "enabled" if found.enabled else "disabled"
+        echo(f"{leader}: {kind}, {state}; {'; '.join(map(str, found.rules)) or 'no rights of its own'}")
+        for number, secret in enumerate(found.secrets):
+            since = f"{datetime.fromtimestamp(secret.since_ms / 1000, UTC):%Y-%m-%d %H:%M}"
             unused = (
-                "not used since this broker leads" if secret.unusedMs < 0 else f"used {secret.unusedMs // 1000} s ago"
+                "not used since this broker leads" if secret.unused_ms < 0 else f"used {secret.unused_ms // 1000} s ago"
             )
             echo(f"  {'an older secret' if number else 'secret'} of {since} UTC{', ' + unused if number else ''}")
-
-    await _everywhere(namesrv, work)
 
 
 @account.command("apply")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @namesrv_option
-def apply(file: Path, yes: bool, namesrv: str) -> None:
+@with_admin
+async def apply(admin: Admin, file: Path, yes: bool) -> None:
     """Bring accounts to what a TOML file says; shows the difference first.
 
     A table per account, with `send`, `read` and `use` (lists of names), `look` and `admin`. Accounts that are not in
@@ -290,11 +217,32 @@ def apply(file: Path, yes: bool, namesrv: str) -> None:
     import tomllib
 
     try:
-        wanted = tomllib.loads(file.read_text(encoding="utf-8"))
+        wanted = tomllib.loads(decode(await trio.Path(file).read_bytes()))
         plan = {name: _wanted(name, table) for name, table in wanted.items()}
     except (tomllib.TOMLDecodeError, ValueError) as problem:
         fail(f"{file}: {problem}")
-    run_async(partial(_apply, namesrv, plan, yes))
+    steps = await admin.plan_accounts(plan)
+    echo(*map(_describe, steps) if steps else ["nothing differs"])
+    if steps and (yes or click.confirm("Do that?")):
+        secrets, created = {name: new_secret() for name in plan}, dict[str, None]()
+        try:
+            for step in steps:
+                await admin.change_account(step, secrets[step.name])
+                if step.action == "create":
+                    created[step.name] = None
+        finally:  # even after an error: nobody could log in without the secret
+            for name in created:
+                echo(f"user {name}  secret {secrets[name]}    (shown only now)")
+
+
+def _describe(step: AccountChange) -> str:
+    texts = {
+        "create": f"make {step.name}{', an admin' if step.admin else ''}",
+        "set admin": f"{step.name} is {'an' if step.admin else 'no'} admin",
+        "grant": f"give {step.name} {rights_text(step.rights)}",
+        "revoke": f"take from {step.name} {rights_text(step.rights)}",
+    }
+    return f"{step.broker}: {texts[step.action]}"
 
 
 def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: what a file holds
@@ -306,188 +254,46 @@ def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: what a file h
     return bool(table.get("admin")), rights
 
 
-async def _apply(namesrv: str, plan: dict[str, tuple[bool, Rights]], yes: bool) -> None:
-    from trimq.admin.session import open_session
-
-    secrets = {name: new_secret() for name in plan}
-    async with open_session(namesrv) as session:
-        steps = [
-            step
-            for group, leader in (await session.leaders()).items()
-            for name, (admin, rights) in sorted(plan.items(), key=lambda item: not item[1][0])
-            for step in await _steps(session, group, leader, name, secrets[name], admin=admin, rights=rights)
-        ]
-        for step in steps:
-            echo(step.what)
-        if not steps:
-            echo("nothing differs")
-        elif yes or click.confirm("Do that?"):
-            made: dict[str, None] = {}
-            try:
-                for step in steps:
-                    await step.take()
-                    made |= dict.fromkeys([step.makes] if step.makes else ())
-            finally:  # what is made is made: nobody could log in without its secret
-                for name in made:
-                    echo(f"user {name}  secret {secrets[name]}    (shown only now)")
-
-
-class _Step(NamedTuple):
-    """Something that a file asks for and a replica group does not have."""
-
-    what: str
-    take: Callable[[], Awaitable[None]]
-    makes: str = ""
-
-
-async def _steps(
-    session: Session, group: str, leader: str, name: str, secret: str, *, admin: bool, rights: Rights
-) -> list[_Step]:
-    from trimq.wire.body.account import UserInfo
-    from trimq.wire.codes import RequestCode
-
-    known = (await session.request(leader, RequestCode.AUTH_GET_USER, {"username": name})).body
-    kind = "Super" if admin else "Normal"
-    steps = []
-
-    async def make() -> None:
-        new = UserInfo(username=name, password=secret, userType=kind).to_json()
-        await session.request(leader, RequestCode.AUTH_CREATE_USER, {"username": name}, new)
-        if admin and not session.logged_in:
-            session.log_in(name, secret)  # it was the first
-
-    async def change_kind() -> None:
-        change = UserInfo(username=name, userType=kind).to_json()
-        await session.request(leader, RequestCode.AUTH_UPDATE_USER, {"username": name}, change)
-
-    if not known:
-        steps.append(_Step(f"{group}: make {name}{', an admin' if admin else ''}", make, name))
-    elif UserInfo.from_json(known).userType != kind:
-        steps.append(_Step(f"{group}: {name} is {'an' if admin else 'no'} admin", change_kind))
-    allowed = allowed_actions(await acl_of(session, leader, name)) if known else {}
-    there = {(resource, action) for resource, actions in allowed.items() for action in actions}
-    if missing := [right for right in rights if right not in there]:
-        give = partial(change_rights, session, leader, name, missing)
-        steps.append(_Step(f"{group}: give {name} {_listed(missing)}", give))
-    if surplus := sorted(there - set(rights)):
-        take = partial(change_rights, session, leader, name, surplus, take=True)
-        steps.append(_Step(f"{group}: take from {name} {_listed(surplus)}", take))
-    return steps
-
-
-def _shown(acl: AclInfo) -> str:
-    entries = [(policy, entry) for policy in acl.policies or () for entry in policy.entries or ()]
-    return "; ".join(
-        f"{'' if entry.decision == 'Allow' else 'not '}{'|'.join(entry.actions or ())} {entry.resource}"
-        + (f" from {','.join(entry.sourceIps)}" if entry.sourceIps else "")
-        + (" (else)" if policy.policyType == "Default" else "")
-        for policy, entry in entries
-    )
-
-
 @account.command("test")
 @click.argument("name")
 @click.argument("action", type=click.Choice(sorted(RIGHTS)))
 @click.argument("what", default="*")
 @click.option("--from", "address", default="", metavar="IP", help="The client's address.  [default: this machine's]")
 @namesrv_option
-def test(name: str, action: str, what: str, address: str, namesrv: str) -> None:
+@with_admin
+async def test(admin: Admin, name: str, action: str, what: str, address: str) -> None:
     """Whether an account may `send`, `read`, `use` or `look`, and by which rule. Exit status 1: no."""
-    run_async(partial(_test, namesrv, name, action, what, address))
-
-
-async def _test(namesrv: str, name: str, word: str, what: str, address: str) -> None:
-    from trimq.admin.session import open_session
-    from trimq.wire.codes import RequestCode
-
-    kind, action = RIGHTS[word]
-    refused = False
-    async with open_session(namesrv) as session:
-        for group, leader in (await session.leaders()).items():
-            requested = {"subject": f"User:{name}", "action": action, "resource": f"{kind}:{what}", "address": address}
-            declared = (await session.request(leader, RequestCode.AUTH_GET_ACL, requested)).ext
-            allowed = declared.get("allowed") == "true"
-            refused |= not allowed
-            echo(f"{group}: {'yes' if allowed else 'no'}: {declared.get('why', 'there is no such account')}")
-    if refused:
+    decisions = await admin.check_access(name, action, what, address=address)
+    echo(*(f"{each.broker}: {'yes' if each.allowed else 'no'}: {each.reason}" for each in decisions))
+    if not all(each.allowed for each in decisions):
         raise click.exceptions.Exit(1)
 
 
 @account.command("import")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @namesrv_option
-def import_file(file: Path, namesrv: str) -> None:
+@with_admin
+async def import_file(admin: Admin, file: Path) -> None:
     """Take the accounts of a plain_acl.yml over. Those that exist get exactly its rights on topics and groups."""
     from trimq.plain_acl import read_accounts
 
     try:
-        found, notices = read_accounts(file.read_bytes())
+        found, notices = read_accounts(await trio.Path(file).read_bytes())
     except ValueError as problem:
         fail(f"{file}: {problem}")
     if not found:
         fail(f"{file} has no accounts")
-    found.sort(key=lambda each: each["admin"] != "true")  # the first account must be an admin
-    run_async(partial(_import, namesrv, found))
-    for notice in notices:
-        echo(notice)
-
-
-async def _import(namesrv: str, accounts: Sequence[dict[str, str]]) -> None:
-    from trimq.admin.session import open_session
-    from trimq.wire.body.account import UserInfo
-    from trimq.wire.body.base import decode_body
-    from trimq.wire.codes import RequestCode
-
-    others: set[str] = set()
-    own = os.environ.get("TRIMQ_USER")
-
-    async def work(session: Session, leader: str) -> None:
-        users = decode_body((await session.request(leader, RequestCode.AUTH_LIST_USER)).body, list[UserInfo])
-        others.update({user.username or "" for user in users} - {each["accessKey"] for each in accounts})
-        if users:  # the account that signs comes last, since the file may change its secret or take its rights
-            for each in sorted(accounts, key=lambda each: each["accessKey"] == own):
-                await session.request(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, each)
-            return
-        admin, *rest = accounts
-        await session.request(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, admin)
-        if not session.logged_in:
-            session.log_in(admin["accessKey"], admin["secretKey"])
-        async with open_session(namesrv) as as_admin:  # this group knows no other account yet
-            as_admin.log_in(admin["accessKey"], admin["secretKey"])
-            for each in rest:
-                await as_admin.request(leader, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, each)
-
-    await _everywhere(namesrv, work)
-    echo(f"{len(accounts)} accounts taken over")
-    if others:
-        echo(f"not in the file, left as they are: {', '.join(sorted(others))}")
+    others = await _everywhere(admin.import_accounts(found))
+    kept = [f"not in the file, left as they are: {', '.join(others)}"] if others else []
+    echo(f"{len(found)} accounts taken over", *kept, *notices)
 
 
 @account.command("audit")
 @click.option("--account", "who", help="Only what this account did.")
 @namesrv_option
 @json_option
-def audit(who: str | None, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def audit(admin: Admin, who: str | None, as_json: bool) -> None:
     """Who changed what, and when; the newest first."""
-    run_async(partial(_audit, namesrv, who or "", as_json))
-
-
-async def _audit(namesrv: str, who: str, as_json: bool) -> None:
-    from trimq.admin.session import open_session
-    from trimq.wire.body.account import AuditLine
-    from trimq.wire.body.base import decode_body
-    from trimq.wire.codes import RequestCode
-
-    rows = []
-    async with open_session(namesrv) as session:
-        for group, leader in (await session.leaders()).items():
-            response = await session.request(leader, RequestCode.LIST_AUDIT, {"account": who} if who else {})
-            for line in decode_body(response.body, list[AuditLine]):
-                at = datetime.fromtimestamp(line.atMs / 1000, UTC)
-                rows.append([f"{at:%Y-%m-%d %H:%M:%S}", line.account, line.address, group, line.what])
-    columns = ["at (UTC)", "account", "address", "group", "what"]
-    rows.sort(key=lambda row: row[0], reverse=True)
-    if as_json:
-        print_json([dict(zip(columns, row, strict=True)) for row in rows])
-        return
-    print_table(columns, rows)
+    rows = [[utc(it.at_ms), it.account, it.address, it.broker, it.what] for it in await admin.audit(who or "")]
+    _print_rows(["at (UTC)", "account", "address", "group", "what"], rows, as_json)

@@ -6,7 +6,6 @@ from dataclasses import replace
 from typing import Final
 
 import anyio
-import msgspec
 
 from trimq.client.connection import Instance, refusal
 from trimq.client.model import Received
@@ -16,11 +15,11 @@ from trimq.errors import TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import DEFAULT_POLICY, Failure, RetryPolicy
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
-from trimq.wire.body.retry import GroupRetryPolicy, read_policy, retry_max_times
+from trimq.wire.body.retry import read_policy, retry_max_times
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 
-__all__ = ["Retries", "after_last_attempt", "get_policy", "set_policy"]
+__all__ = ["Retries", "after_last_attempt", "get_policy"]
 
 log = library_log(__name__)
 
@@ -103,21 +102,6 @@ async def get_policy(instance: Instance, replica_group: str, consumer_group: str
     """None if the replica group does not know the consumer group."""
     config = await _config(instance, replica_group, consumer_group)
     return None if config is None else _policy_of(config)
-
-
-async def set_policy(instance: Instance, replica_group: str, consumer_group: str, policy: RetryPolicy) -> None:
-    """Create the consumer group if necessary. Its other settings stay."""
-    known = await _config(instance, replica_group, consumer_group)
-    config = msgspec.structs.replace(
-        known or SubscriptionGroupConfig(groupName=consumer_group),
-        attributes={},  # in a request they are changes
-        groupRetryPolicy=GroupRetryPolicy.of(policy),
-        retryMaxTimes=retry_max_times(policy),
-    )
-    request = Command(code=RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=config.to_json())
-    response = await instance.call(replica_group, request)
-    if response.code != ResponseCode.SUCCESS:
-        raise refusal(response, replica_group)
 
 
 async def _config(instance: Instance, replica_group: str, consumer_group: str) -> SubscriptionGroupConfig | None:

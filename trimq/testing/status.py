@@ -6,20 +6,20 @@ one that is dead or paused just does not answer in time.
 
 from __future__ import annotations
 
-import json
 import os
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 import trio
+from msgspec import to_builtins
 
-from trimq.errors import TrimqError
+from trimq.admin.replica_groups import own_status
+from trimq.admin.session import Session
+from trimq.errors import BrokerError, TrimqError
 from trimq.remoting.client import RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import AnyioNetwork
 from trimq.testing.local_cluster import ClusterError, LocalCluster
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command
 
 _RESPONSE_TIMEOUT_S = 3.0
 _POLL_S = 0.02
@@ -85,16 +85,12 @@ async def observe(
         found: dict[str, Any] = {"addr": address, "pid": cluster.pids.get(node, 0), "role": "down"}
         with trio.move_on_after(response_s):
             try:
-                response = await client.invoke(address, Command(code=RequestCode.GROUP_STATUS, ext={"group": group}))
+                declared, own = await own_status(Session(client, ""), address, group)
+                found |= {**to_builtins(own), "strategy": declared.strategy}
+            except BrokerError as error:
+                found |= {"role": "unknown", "detail": error.remark}
             except (TrimqError, OSError):
-                response = None
-            if response is not None and response.code == ResponseCode.SUCCESS:
-                declared = json.loads(bytes(response.body))
-                found |= declared["replicas"][declared["answeredBy"]]
-                found["strategy"] = declared["strategy"]
-                found.setdefault("term", declared["term"])
-            elif response is not None:
-                found |= {"role": "unknown", "detail": response.remark}
+                pass
         if found["role"] == "down" and cluster.running(node):
             found["silent"] = True
         groups[group].replicas[node] = found
@@ -140,7 +136,7 @@ def name_server_responds(cluster: LocalCluster) -> bool:
     async def main() -> bool:
         async with open_remoting_client(AnyioNetwork(), **login_of(os.environ)) as client:
             with trio.move_on_after(_RESPONSE_TIMEOUT_S), suppress(TrimqError, OSError):
-                await client.invoke(cluster.namesrv_address, Command(code=RequestCode.GET_BROKER_CLUSTER_INFO))
+                await Session(client, cluster.namesrv_address).cluster()
                 return True
         return False
 

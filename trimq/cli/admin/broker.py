@@ -4,31 +4,31 @@ expired.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import asdict, astuple, dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Literal
 
 import click
 
+from trimq.admin.api import Admin
 from trimq.admin.replica_groups import GroupReport, statuses
 from trimq.admin.session import (
     ReplicaAddress,
-    Session,
     all_groups,
     in_parallel,
     leaders,
-    open_session,
-    read_config,
-    replicas,
 )
-from trimq.cli.admin.common import Changes, apply_to_each, broker_option, cluster_option
+from trimq.cli.admin.common import (
+    broker_option,
+    cluster_option,
+    report_change,
+    with_admin,
+)
 from trimq.cli.admin.group import require_observed
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
 from trimq.errors import BrokerError, TrimqError
-from trimq.wire.body.route import BrokerData, KVTable
-from trimq.wire.body.stats import EpochEntryCache, HARuntimeInfo
-from trimq.wire.codes import RequestCode
+from trimq.wire.body.route import BrokerData
 
 __all__ = [
     "add_write",
@@ -40,7 +40,6 @@ __all__ = [
     "get_config",
     "get_namesrv_config",
     "ha_status",
-    "replication",
     "update_config",
     "wipe_write",
 ]
@@ -57,9 +56,12 @@ _broker: Callable[[Any], Any] = click.option("-b", "--broker", help="Only this b
 @_broker
 @_key
 @json_option
-def broker_status(namesrv: str, cluster: str | None, broker: str | None, keys: tuple[str, ...], as_json: bool) -> None:
+@with_admin
+async def broker_status(
+    admin: Admin, cluster: str | None, broker: str | None, keys: tuple[str, ...], as_json: bool
+) -> None:
     """Figures of each replica: rates, disk, how far its log goes."""
-    run_async(partial(_tables, _figures, namesrv, cluster, broker, keys, as_json))
+    await _tables(admin.replica_stats, await admin.replicas(cluster=cluster, broker=broker), keys, as_json)
 
 
 @click.command("getBrokerConfig")
@@ -68,39 +70,30 @@ def broker_status(namesrv: str, cluster: str | None, broker: str | None, keys: t
 @_broker
 @_key
 @json_option
-def get_config(namesrv: str, cluster: str | None, broker: str | None, keys: tuple[str, ...], as_json: bool) -> None:
+@with_admin
+async def get_config(
+    admin: Admin, cluster: str | None, broker: str | None, keys: tuple[str, ...], as_json: bool
+) -> None:
     """The configuration in force at each replica."""
-    run_async(partial(_tables, _config, namesrv, cluster, broker, keys, as_json))
-
-
-async def _figures(session: Session, address: str) -> Mapping[str, str]:
-    return KVTable.from_json((await session.request(address, RequestCode.GET_BROKER_RUNTIME_INFO)).body).table
-
-
-async def _config(session: Session, address: str) -> Mapping[str, str]:
-    return read_config((await session.request(address, RequestCode.GET_BROKER_CONFIG)).body)
+    await _tables(admin.replica_config, await admin.replicas(cluster=cluster, broker=broker), keys, as_json)
 
 
 async def _tables(
-    read: Callable[..., Any],  # Any: one of the two above
-    namesrv: str,
-    cluster: str | None,
-    broker: str | None,
+    read: Callable[[str], Awaitable[Mapping[str, str]]],
+    requested: list[ReplicaAddress],
     keys: tuple[str, ...],
     as_json: bool,
 ) -> None:
-    """What each replica tells, one table each; status 1 when one of them does not answer."""
-    async with open_session(namesrv) as session:
+    """Print one table for each replica; status 1 if one of them does not respond."""
 
-        async def one(replica: ReplicaAddress) -> Mapping[str, str] | TrimqError:
-            try:
-                found: Mapping[str, str] = await read(session, replica.address)
-            except TrimqError as error:
-                return error
-            return {key: value for key, value in sorted(found.items()) if not keys or key in keys}
+    async def one(replica: ReplicaAddress) -> Mapping[str, str] | TrimqError:
+        try:
+            found = await read(replica.address)
+        except TrimqError as error:
+            return error
+        return {key: value for key, value in sorted(found.items()) if not keys or key in keys}
 
-        requested = await replicas(session, cluster, broker)
-        reported = await in_parallel(requested, one)
+    reported = await in_parallel(requested, one)
     responses = [
         (replica, table)
         for replica, table in zip(requested, reported, strict=True)
@@ -127,41 +120,25 @@ async def _tables(
 @click.option("-k", "--key", required=True, help="Key of the configuration.")
 @click.option("-v", "--value", required=True, help="Its new value; empty: what the broker's file says counts again.")
 @json_option
-def update_config(namesrv: str, cluster: str | None, broker: str | None, key: str, value: str, as_json: bool) -> None:
+@with_admin
+async def update_config(
+    admin: Admin, cluster: str | None, broker: str | None, key: str, value: str, as_json: bool
+) -> None:
     """Change one key of running brokers, for all replicas of each; tells the value before and the one now."""
-    run_async(partial(_update, namesrv, cluster, broker, key, value, as_json))
-
-
-async def _update(namesrv: str, cluster: str | None, broker: str | None, key: str, value: str, as_json: bool) -> None:
-    escaped = value.replace("\\", "\\\\").replace("\n", "\\n")
-
-    async with open_session(namesrv) as session:
-
-        async def change(address: str) -> Changes:
-            before = (await _config(session, address)).get(key, "")
-            response = await session.request(
-                address, RequestCode.UPDATE_BROKER_CONFIG, body=f"{key}={escaped}\n".encode()
-            )
-            return {key: (before, response.ext.get(key) or (await _config(session, address)).get(key, ""))}
-
-        await apply_to_each(key, await leaders(session, cluster, broker), change, as_json)
+    await report_change(key, admin.set_broker_config(key, value, cluster=cluster, broker=broker), as_json)
 
 
 @click.command("getNamesrvConfig")
 @namesrv_option
 @json_option
-def get_namesrv_config(namesrv: str, as_json: bool) -> None:
+@with_admin
+async def get_namesrv_config(admin: Admin, as_json: bool) -> None:
     """The configuration of a name server: of the first that answers, if -n names several."""
-
-    async def run() -> None:
-        async with open_session(namesrv) as session:
-            found = read_config((await session.request_namesrv(RequestCode.GET_NAMESRV_CONFIG)).body)
-        if as_json:
-            print_json(found)
-        else:
-            print_table(["key", "value"], sorted(found.items()))
-
-    run_async(run)
+    found = await admin.namesrv_config()
+    if as_json:
+        print_json(found)
+    else:
+        print_table(["key", "value"], sorted(found.items()))
 
 
 @click.command("haStatus")
@@ -169,40 +146,18 @@ def get_namesrv_config(namesrv: str, as_json: bool) -> None:
 @_cluster
 @_broker
 @json_option
-def ha_status(namesrv: str, cluster: str | None, broker: str | None, as_json: bool) -> None:
+@with_admin
+async def ha_status(admin: Admin, cluster: str | None, broker: str | None, as_json: bool) -> None:
     """How far each replica follows its leader, as the leader sees it."""
-
-    async def run() -> None:
-        async with open_session(namesrv) as session:
-            requested = await session.leaders(cluster) if broker is None else await leaders(session, cluster, broker)
-            reported = dict(
-                zip(requested, await in_parallel(requested.values(), partial(replication, session)), strict=True)
-            )
-        if as_json:
-            print_json([{"broker": name, "address": requested[name], **found} for name, found in reported.items()])
-            return
-        for name, found in reported.items():
-            role = "leads" if found["leads"] else "follows"
-            echo(f"{name} ({requested[name]}) {role}; its log ends at {found['end']}")
-            if found["replicas"]:
-                print_table(list(found["replicas"][0]), [list(row.values()) for row in found["replicas"]])
-
-    run_async(run)
-
-
-async def replication(session: Session, address: str) -> dict[str, Any]:  # Any: what JSON holds
-    """A leader's log and its replicas; positions and distances are bytes."""
-    reported = HARuntimeInfo.from_json((await session.request(address, RequestCode.GET_BROKER_HA_STATUS)).body)
-    return {
-        "leads": reported.master,
-        "end": reported.masterCommitLogMaxOffset
-        if reported.master
-        else int(reported.haClientRuntimeInfo.get("maxOffset", 0)),
-        "replicas": [
-            {"replica": each.addr, "has": each.slaveAckOffset, "behind": each.diff, "in_sync": each.inSync}
-            for each in reported.haConnectionInfo
-        ],
-    }
+    at = await (admin.session.leaders(cluster) if broker is None else leaders(admin.session, cluster, broker))
+    reported = await admin.session.read_each(admin.replication, at)
+    if as_json:
+        print_json([{"broker": name, "address": at[name], **asdict(found)} for name, found in reported.items()])
+        return
+    for name, found in reported.items():
+        echo(f"{name} ({at[name]}) {'leads' if found.leads else 'follows'}; its log ends at {found.end}")
+        if found.replicas:
+            print_table(["replica", "has", "behind", "in_sync"], map(astuple, found.replicas))
 
 
 @click.command("getBrokerEpoch")
@@ -210,84 +165,67 @@ async def replication(session: Session, address: str) -> dict[str, Any]:  # Any:
 @_cluster
 @_broker
 @json_option
-def epochs(namesrv: str, cluster: str | None, broker: str | None, as_json: bool) -> None:
+@with_admin
+async def epochs(admin: Admin, cluster: str | None, broker: str | None, as_json: bool) -> None:
     """The terms of each replica's log, each with the bytes of the log that were written in it."""
-    run_async(partial(_tables, _epochs, namesrv, cluster, broker, (), as_json))
+
+    async def read(address: str) -> Mapping[str, str]:
+        return {str(term): f"{it.start} to {it.stop}" for term, it in (await admin.replica_terms(address)).items()}
+
+    await _tables(read, await admin.replicas(cluster=cluster, broker=broker), (), as_json)
 
 
-async def _epochs(session: Session, address: str) -> Mapping[str, str]:
-    reported = EpochEntryCache.from_json((await session.request(address, RequestCode.GET_BROKER_EPOCH_CACHE)).body)
-    return {str(each.epoch): f"{each.startOffset} to {each.endOffset}" for each in reported.epochList}
-
-
-def _upkeep(name: str, code: int, text: str) -> click.Command:
+def _upkeep(name: str, what: Literal["log", "queues", "topics"], text: str) -> click.Command:
     @click.command(name, help=text)
     @namesrv_option
     @cluster_option
     @broker_option
     @json_option
-    def command(namesrv: str, cluster: str | None, broker: str | None, as_json: bool) -> None:
-        async def run() -> None:
-            async with open_session(namesrv) as session:
-
-                async def clean(address: str) -> str:
-                    return (await session.request(address, code)).remark or ""
-
-                await apply_to_each(name, await leaders(session, cluster, broker), clean, as_json)
-
-        run_async(run)
+    @with_admin
+    async def command(admin: Admin, cluster: str | None, broker: str | None, as_json: bool) -> None:
+        await report_change(name, admin.clean_up(what, cluster=cluster, broker=broker), as_json)
 
     return command
 
 
 delete_expired = _upkeep(
     "deleteExpiredCommitLog",
-    RequestCode.DELETE_EXPIRED_COMMITLOG,
+    "log",
     "Delete now what is older than the configuration keeps, whatever the hour.",
 )
 clean_queues = _upkeep(
     "cleanExpiredCQ",
-    RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE,
+    "queues",
     "Have RocketMQ's brokers delete queue files that outlived their messages; trimq's have none.",
 )
 clean_topics = _upkeep(
     "cleanUnusedTopic",
-    RequestCode.CLEAN_UNUSED_TOPIC,
+    "topics",
     "Have RocketMQ's brokers delete queue files of deleted topics; trimq's have none.",
 )
 
 
-def _write_permission(name: str, code: int, count: str, text: str) -> click.Command:
+def _write_permission(name: str, text: str, *, writable: bool) -> click.Command:
     @click.command(name, help=text)
     @namesrv_option
     @click.option("-b", "--broker", required=True, help="Name of the broker.")
     @json_option
-    def command(namesrv: str, broker: str, as_json: bool) -> None:
-        async def run() -> None:
-            async with open_session(namesrv) as session:
-
-                async def change(address: str) -> str:
-                    response = await session.request(address, code, {"brokerName": broker})
-                    return f"{response.ext.get(count, 0)} topics changed"
-
-                await apply_to_each(broker, {address: address for address in session.namesrvs}, change, as_json)
-
-        run_async(run)
+    @with_admin
+    async def command(admin: Admin, broker: str, as_json: bool) -> None:
+        await report_change(broker, admin.set_writable(broker, writable), as_json)
 
     return command
 
 
 wipe_write = _write_permission(
     "wipeWritePerm",
-    RequestCode.WIPE_WRITE_PERM_OF_BROKER,
-    "wipeTopicCount",
     "Have producers send nothing more to a broker: every name server takes its topics' write permission away.",
+    writable=False,
 )
 add_write = _write_permission(
     "addWritePerm",
-    RequestCode.ADD_WRITE_PERM_OF_BROKER,
-    "addTopicCount",
     "Let producers send to a broker again, after wipeWritePerm.",
+    writable=True,
 )
 
 
@@ -313,19 +251,15 @@ class ClusterRow:
 @namesrv_option
 @click.option("-c", "--cluster", help="Only this cluster.")
 @json_option
-def cluster_list(namesrv: str, cluster: str | None, as_json: bool) -> None:
+@with_admin
+async def cluster_list(admin: Admin, cluster: str | None, as_json: bool) -> None:
     """Brokers, who leads, how far each replica is.
 
     `last`, `commit` and `dispatched` are log indexes; a replica without an id is known to its group but not registered.
     Exit status 1 if a replica's state is unknown.
     """
-    run_async(partial(_clusters, namesrv, cluster, as_json))
-
-
-async def _clusters(namesrv: str, cluster: str | None, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        brokers = all_groups(await session.cluster(cluster), cluster)
-        views = await in_parallel(brokers, partial(statuses, session))
+    brokers = all_groups(await admin.session.cluster(cluster), cluster)
+    views = await in_parallel(brokers, partial(statuses, admin.session))
     rows = [row for broker, view in zip(brokers, views, strict=True) for row in _rows(broker, view)]
     if as_json:
         print_json([asdict(row) for row in rows])

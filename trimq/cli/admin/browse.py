@@ -7,14 +7,21 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, aclosing
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, astuple, dataclass
 from datetime import UTC, datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
-from trimq.admin.session import leaders, open_session, require_all
+import trimq
+from trimq.admin.api import Admin
+from trimq.admin.messages import known_queue
+from trimq.admin.session import require_all
+from trimq.admin.topics import known_route
+from trimq.cli.admin.common import (
+    with_admin,
+)
 from trimq.cli.output import (
     body_fields,
     echo,
@@ -26,17 +33,14 @@ from trimq.cli.output import (
     read_time,
     run_async,
 )
+from trimq.client.model import to_ms
 from trimq.errors import NoRoute
 from trimq.escape import safe_json
-
-if TYPE_CHECKING:
-    import trimq
 
 __all__ = [
     "cluster_time",
     "fields",
     "index",
-    "known_queue",
     "print_queue",
     "print_topic",
     "read_some",
@@ -140,8 +144,6 @@ def read_some(
 
 async def _print(namesrv: str, wanted: Wanted, with_body: bool, as_json: bool) -> None:
     """One line a message as they are read: a topic may be larger than this machine's memory."""
-    import trimq
-
     found = 0
     async with trimq.connect(namesrv) as mq, mq.pull() as reader, aclosing(_messages(reader, wanted)) as messages:
         async for message in messages:
@@ -165,9 +167,6 @@ async def _print(namesrv: str, wanted: Wanted, with_body: bool, as_json: bool) -
 
 
 async def _messages(reader: trimq.PullConsumer, wanted: Wanted) -> AsyncGenerator[trimq.Received]:
-    import trimq
-    from trimq.client.model import to_ms
-
     begin = read_time(wanted.begin, "--begin") if wanted.begin else trimq.Start.FIRST
     until = read_time(wanted.end, "--end") if wanted.end else None
     filter = trimq.Tag(wanted.tags)
@@ -175,7 +174,7 @@ async def _messages(reader: trimq.PullConsumer, wanted: Wanted) -> AsyncGenerato
         async for message in reader.iterate(wanted.topic, start=begin, until=until, filter=filter):
             yield message
         return
-    queue = await known_queue(reader, wanted.topic, wanted.broker, wanted.number)
+    queue = await known_queue(reader, trimq.Queue(wanted.topic, wanted.broker, wanted.number))
     first, end = await reader.bounds(queue)
     at = await reader.offset_at(queue, begin) if isinstance(begin, datetime) else first
     if wanted.offset is not None:
@@ -194,16 +193,6 @@ async def _messages(reader: trimq.PullConsumer, wanted: Wanted) -> AsyncGenerato
         at = batch.next_offset
 
 
-async def known_queue(reader: trimq.PullConsumer, topic: str, broker: str, number: int) -> trimq.Queue:
-    """Raises `NoRoute` where there is no such queue."""
-    import trimq
-
-    queue = trimq.Queue(topic, broker, number)
-    if queue not in await reader.queues(topic):
-        raise NoRoute(f"there is no queue {queue}", advice=f"trimq admin topicStatus -t {topic} shows all")
-    return queue
-
-
 @click.command("queryCq")
 @namesrv_option
 @_topic
@@ -213,42 +202,26 @@ async def known_queue(reader: trimq.PullConsumer, topic: str, broker: str, numbe
 @click.option("-b", "--broker", help="Name or address of the broker.  [default: the only one that has the topic]")
 @click.option("-g", "--group", help="Say, too, whether this consumer group's filter takes each.")
 @json_option
-def index(
-    namesrv: str, topic: str, number: int, index: int, count: int, broker: str | None, group: str | None, as_json: bool
+@with_admin
+async def index(
+    admin: Admin, topic: str, number: int, index: int, count: int, broker: str | None, group: str | None, as_json: bool
 ) -> None:
     """What a queue's index has of its messages: place and size in the log, and the number of the tag."""
-
-    async def run() -> None:
-        from trimq.admin.topics import known_route
-        from trimq.wire.body.stats import QueryConsumeQueue
-        from trimq.wire.codes import RequestCode
-
-        async with open_session(namesrv) as session:
-            named = broker
-            if named is None:
-                having = sorted(queues.brokerName for queues in (await known_route(session, topic)).queueDatas)
-                if len(having) > 1:
-                    fail(f"-b is missing: {topic} is on {', '.join(having)}", 2)
-                named = having[0]
-            ext = {"topic": topic, "queueId": str(number), "index": str(index), "count": str(count)}
-            (address,) = (await leaders(session, None, named)).values()
-            response = await session.request(
-                address, RequestCode.QUERY_CONSUME_QUEUE, {**ext, "consumerGroup": group} if group else ext
-            )
-        reported = QueryConsumeQueue.from_json(response.body)
-        rows = [
-            [at, unit.physicOffset, unit.physicSize, unit.tagsCode, *([unit.eval] if group else [])]
-            for at, unit in enumerate(reported.queueData, max(index, reported.minQueueIndex))
-        ]
-        names = ["offset", "position", "bytes", "tag code", *(["taken"] if group else [])]
-        if as_json:
-            units = [dict(zip((name.replace(" ", "_") for name in names), row, strict=True)) for row in rows]
-            print_json({"min": reported.minQueueIndex, "max": reported.maxQueueIndex, "units": units})
-            return
-        print_table(names, rows)
-        echo(f"the queue holds offsets from {reported.minQueueIndex} to before {reported.maxQueueIndex}")
-
-    run_async(run)
+    if broker is None:
+        broker, *others = having = sorted(
+            each.brokerName for each in (await known_route(admin.session, topic)).queueDatas
+        )
+        if others:
+            fail(f"-b is missing: {topic} is on {', '.join(having)}", 2)
+    found = await admin.queue_index(trimq.Queue(topic, broker, number), index, count, group=group or "")
+    names = ["offset", "position", "bytes", "tag code", *(["taken"] if group else [])]
+    rows = [astuple(entry)[: len(names)] for entry in found.entries]
+    if as_json:
+        units = [dict(zip((name.replace(" ", "_") for name in names), row, strict=True)) for row in rows]
+        print_json({"min": found.first, "max": found.end, "units": units})
+        return
+    print_table(names, rows)
+    echo(f"the queue holds offsets from {found.first} to before {found.end}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -299,8 +272,6 @@ def cluster_time(namesrv: str, cluster: str | None, amount: int, size: int, as_j
 async def _time_sends(
     namesrv: str, topic: str | None, cluster: str | None, amount: int, size: int, as_json: bool
 ) -> None:
-    import trimq
-
     rows: list[SendTime] = []
     async with AsyncExitStack() as stack:
         mq = await stack.enter_async_context(trimq.connect(namesrv))
@@ -338,7 +309,6 @@ async def _time_sends(
 async def _measured(producer: trimq.Producer, name: str, queue: trimq.Queue, amount: int, size: int) -> SendTime:
     import time
 
-    import trimq
     from trimq.errors import TrimqError
 
     took: list[float] = []

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import click
 
+from trimq.admin.api import Admin
 from trimq.admin.catalog import copy_catalog, summary
-from trimq.admin.session import leaders, open_session
-from trimq.cli.admin.common import cluster_option
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, run_async
+from trimq.admin.session import leaders
+from trimq.cli.admin.common import (
+    cluster_option,
+    with_admin,
+)
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json
 
 __all__ = ["sync"]
 
@@ -16,21 +20,17 @@ __all__ = ["sync"]
 @namesrv_option
 @cluster_option
 @json_option
-def sync(namesrv: str, cluster: str | None, as_json: bool) -> None:
+@with_admin
+async def sync(admin: Admin, cluster: str | None, as_json: bool) -> None:
     """Give each replica group the accounts, consumer group settings and subscriptions that only others have.
 
     Nothing is overwritten or deleted, and what any group has deleted is not copied. All groups must be up.
     """
-
-    async def run() -> None:
-        async with open_session(namesrv) as session:
-            groups = await leaders(session, cluster, None)
-            added = await copy_catalog(session, groups, groups)
-        if as_json:
-            print_json({group: None if new is None else [str(each) for each in new] for group, new in added.items()})
-        else:
-            echo(*(f"{group}: added {summary(new) or 'nothing'}" for group, new in added.items() if new is not None))
-        if older := [group for group, new in added.items() if new is None]:
-            fail(f"the version of {', '.join(older)} takes no catalog: upgrade it")
-
-    run_async(run)
+    groups = await leaders(admin.session, cluster, None)
+    added = await copy_catalog(admin.session, groups, groups)
+    if as_json:
+        print_json({group: None if new is None else [str(each) for each in new] for group, new in added.items()})
+    else:
+        echo(*(f"{group}: added {summary(new) or 'nothing'}" for group, new in added.items() if new is not None))
+    if older := [group for group, new in added.items() if new is None]:
+        fail(f"the version of {', '.join(older)} takes no catalog: upgrade it")

@@ -1,21 +1,19 @@
-"""Parts shared by the admin commands: target options, confirmation, and sending one change to several servers."""
+"""Parts shared by the admin commands: target options, confirmation, and printing the outcome of a change."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any
+from collections.abc import Awaitable, Callable, Sequence
+from functools import wraps
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from trimq.admin.session import in_parallel
-from trimq.cli.output import echo, fail, print_json
-from trimq.errors import TrimqError
+from trimq.cli.output import echo, fail, print_json, run_async
 
-__all__ = ["Changes", "apply_to_each", "broker_option", "cluster_option", "confirm_deletion", "yes_option"]
+if TYPE_CHECKING:
+    from trimq.admin.session import Outcome
 
-Changes = Mapping[str, tuple[object, object]]
-"""What a request changed: name to the value before and the one now."""
-
+__all__ = ["broker_option", "cluster_option", "confirm_deletion", "report_change", "with_admin", "yes_option"]
 
 cluster_option: Callable[[Any], Any] = click.option(
     "-c", "--cluster", help="On every broker of this cluster.  [default: the only cluster there is]"
@@ -35,43 +33,45 @@ def confirm_deletion(*what: str) -> None:
         fail("nothing was deleted (--yes deletes without a question)")
 
 
-async def apply_to_each(
-    subject: str,
-    targets: Mapping[str, str],
-    apply: Callable[[str], Awaitable[Changes | str]],
-    as_json: bool,
-    *,
-    done: str = "done",
+def with_admin(command: Callable[..., Awaitable[None]]) -> Callable[..., None]:
+    """Turn `async def command(admin, ...)` into a click callback that takes `namesrv` in place of `admin`."""
+
+    @wraps(command)
+    def callback(namesrv: str, **options: object) -> None:
+        from trimq.admin.api import open_admin
+
+        async def run() -> None:
+            async with open_admin(namesrv) as admin:
+                await command(admin, **options)
+
+        run_async(run)
+
+    return callback
+
+
+async def report_change(
+    subject: str, change: Awaitable[Sequence[Outcome]], as_json: bool, *, done: str = "done"
 ) -> None:
-    """Tell each address and print what came of it: what changed, or what the broker says (a text).
+    """Print the outcome of a change at each server. Ends the command with status 1 if one of them failed."""
+    from trimq.admin.session import ChangeFailed
 
-    Ends the command with status 1 when one did not take it.
-    """
-
-    async def one(address: str) -> Changes | str | TrimqError:
-        try:
-            return await apply(address)
-        except TrimqError as error:
-            return error
-
-    results = await in_parallel(targets.values(), one)
-    outcome: list[dict[str, object]] = []
-    for (name, address), result in zip(targets.items(), results, strict=True):
-        row: dict[str, object] = {"broker": name, "address": address, "ok": not isinstance(result, TrimqError)}
-        if isinstance(result, TrimqError):
-            row["error"] = str(result)
-            line = f"failed: {result}"
-        elif isinstance(result, str):
-            row["remark"] = result
-            line = result or done
-        else:
-            if result:
-                row["changes"] = {key: {"before": before, "now": now} for key, (before, now) in result.items()}
-            line = "; ".join([done, *(f"{key}: {before} -> {now}" for key, (before, now) in result.items())])
-        outcome.append(row)
+    try:
+        outcomes = await change
+    except ChangeFailed as error:
+        outcomes = error.outcomes
+    rows: list[dict[str, object]] = []
+    for each in outcomes:
+        rows.append(row := {"broker": each.broker, "address": each.address, "ok": each.error is None})
+        line = "; ".join([done, *(f"{key}: {before} -> {now}" for key, (before, now) in each.changes.items())])
+        if each.error is not None:
+            row["error"], line = str(each.error), f"failed: {each.error}"
+        elif each.remark is not None:
+            row["remark"], line = each.remark, each.remark or done
+        elif each.changes:
+            row["changes"] = {key: {"before": before, "now": now} for key, (before, now) in each.changes.items()}
         if not as_json:
-            echo(f"{subject} on {name if name == address else f'{name} ({address})'}: {line}")
+            echo(f"{subject} on {each.broker}{'' if each.broker == each.address else f' ({each.address})'}: {line}")
     if as_json:
-        print_json(outcome)
-    if failed := sum(not row["ok"] for row in outcome):
-        fail(f"{failed} of {len(outcome)} servers did not take it: once the reason is gone, the same command is safe")
+        print_json(rows)
+    if failed := sum(not row["ok"] for row in rows):
+        fail(f"{failed} of {len(rows)} servers did not take it: once the reason is gone, the same command is safe")

@@ -11,27 +11,31 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 from msgspec import to_builtins
 
+from trimq.admin.api import Admin
 from trimq.admin.consumers import (
-    LagRow,
     Summary,
     Traffic,
-    connected,
+    all_progress_at,
     groups_by_broker,
     lags_of,
-    progress_at,
-    settings_at,
-    summaries,
     traffic,
     whole_progress,
 )
-from trimq.admin.session import Session, in_parallel, leaders, open_session, require_all
-from trimq.admin.topics import queue_offsets
-from trimq.cli.admin.common import Changes, apply_to_each, broker_option, cluster_option, confirm_deletion, yes_option
+from trimq.admin.history import Cut
+from trimq.admin.session import in_parallel, leaders
+from trimq.admin.topics import topic_kind
+from trimq.cli.admin.common import (
+    broker_option,
+    cluster_option,
+    confirm_deletion,
+    report_change,
+    with_admin,
+    yes_option,
+)
 from trimq.cli.output import (
     echo,
     fail,
@@ -41,30 +45,14 @@ from trimq.cli.output import (
     print_table,
     progress,
     read_time,
-    run_async,
-    with_client,
 )
-from trimq.errors import Denied, NoRoute, TrimqError
+from trimq.client.model import Position, Queue, Start
+from trimq.errors import NoRoute, TrimqError
 from trimq.message.names import (
-    check_group,
     dlq_topic,
-    is_derived,
-    is_reserved,
-    is_system_topic,
-    retry_topic,
 )
 from trimq.message.retry import Exponential, RetryPolicy
-from trimq.wire.body.base import encode_body
-from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.body.retry import GroupRetryPolicy, read_policy
-from trimq.wire.body.stats import read_consume_stats_list
-from trimq.wire.codes import RequestCode
-from trimq.wire.headers.admin import TopicStatsHeader
-
-if TYPE_CHECKING:
-    import trimq
-    from trimq.client.admin import Cut
-    from trimq.client.model import Position
 
 __all__ = [
     "broker_consume_stats",
@@ -83,14 +71,10 @@ __all__ = [
 @click.command("consumerGroupList")
 @namesrv_option
 @json_option
-def list_groups(namesrv: str, as_json: bool) -> None:
+@with_admin
+async def list_groups(admin: Admin, as_json: bool) -> None:
     """All consumer groups: who is connected, where they are known."""
-    run_async(partial(_list, namesrv, as_json))
-
-
-async def _list(namesrv: str, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        rows = await _visible_summaries(session, None)
+    rows = await _visible_summaries(admin, None)
     if as_json:
         print_json([asdict(row) for row in rows])
         return
@@ -105,20 +89,17 @@ async def _list(namesrv: str, as_json: bool) -> None:
 @click.option("-g", "--group", help="Show every queue of this consumer group.")
 @click.option("-t", "--topic", help="Only this topic, and who reads it.")
 @json_option
-def consumer_progress(namesrv: str, group: str | None, topic: str | None, as_json: bool) -> None:
+@with_admin
+async def consumer_progress(admin: Admin, group: str | None, topic: str | None, as_json: bool) -> None:
     """How far consumer groups are behind: all in short, or one by queue."""
-    if group is None:
-        run_async(partial(_all, namesrv, topic, as_json))
-    else:
-        run_async(partial(_one, namesrv, group, topic, as_json))
+    await (_all(admin, topic, as_json) if group is None else _one(admin, group, topic, as_json))
 
 
-async def _one(namesrv: str, group: str, topic: str | None, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        leaders = await session.leaders(topic=topic or "")
-        known = await whole_progress(session, group, topic or "", leaders.values())
-        if not any(part.offsetTable for part in known) and group not in await groups_by_broker(session, leaders):
-            raise NoRoute(f"consumer group {group} is not known", advice="trimq admin consumerGroupList shows all")
+async def _one(admin: Admin, group: str, topic: str | None, as_json: bool) -> None:
+    leaders = await admin.session.leaders(topic=topic or "")
+    known = await whole_progress(admin.session, group, topic or "", leaders.values())
+    if not any(part.offsetTable for part in known) and group not in await groups_by_broker(admin.session, leaders):
+        raise NoRoute(f"consumer group {group} is not known", advice="trimq admin consumerGroupList shows all")
     lags = sorted(lag for part in known for lag in lags_of(part, topic))
     behind = sum(lag.behind for lag in lags)
     if as_json:
@@ -131,9 +112,8 @@ async def _one(namesrv: str, group: str, topic: str | None, as_json: bool) -> No
     echo(f"{group} is {behind} messages behind")
 
 
-async def _all(namesrv: str, topic: str | None, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        rows = [row for row in await _visible_summaries(session, topic) if topic is None or row.topics]
+async def _all(admin: Admin, topic: str | None, as_json: bool) -> None:
+    rows = [row for row in await _visible_summaries(admin, topic) if topic is None or row.topics]
     if as_json:
         print_json([asdict(row) for row in rows])
         return
@@ -146,21 +126,11 @@ async def _all(namesrv: str, topic: str | None, as_json: bool) -> None:
             echo(f"warning: {row.group}: {warning}", err=True)
 
 
-async def _visible_summaries(session: Session, topic: str | None) -> list[Summary]:
-    """Brokers list only the groups that the account may see, so an empty list proves nothing without that right."""
-    at = await session.leaders(topic=topic or "")
-    rows = await summaries(session, topic, leaders=at)
-    if reason := await session.inspect_refusal(next(iter(at.values()))):
-        if not rows:
-            raise Denied(f"no consumer group is visible: {reason}", advice="")
+async def _visible_summaries(admin: Admin, topic: str | None) -> list[Summary]:
+    rows = await admin.group_summaries(topic)
+    if await admin.session.inspect_refusal(next(iter((await admin.session.leaders(topic=topic or "")).values()))):
         echo("warning: only consumer groups that this account has rights for are listed", err=True)
     return rows
-
-
-async def _no_such_group(session: Session, group: str, address: str) -> NoRoute:
-    """The error for a group that is in no broker's list. Raises the broker's refusal if it is merely hidden."""
-    await progress_at(session, group, "", address)
-    return NoRoute(f"consumer group {group} is not known", advice="trimq admin consumerGroupList shows all")
 
 
 _SETTINGS = {
@@ -220,50 +190,28 @@ def _retry_delays(_context: click.Context, _option: click.Parameter, text: str |
 @click.option("-w", "--slow-broker-id", type=click.IntRange(0), help="Replica for a group that is far behind.")
 @click.option("-a", "--notify", type=bool, help="Tell members when one comes or goes?")
 @json_option
-def update_group(
-    namesrv: str, group: str, cluster: str | None, broker: str | None, as_json: bool, **settings: object
+@with_admin
+async def update_group(
+    admin: Admin, group: str, cluster: str | None, broker: str | None, as_json: bool, **settings: object
 ) -> None:
     """Create a consumer group, or change what is given and leave the rest; tells the values before and now."""
     wanted = {_SETTINGS[option]: value for option, value in settings.items() if value is not None}
-    run_async(partial(_update_group, namesrv, group, cluster, broker, wanted, as_json))
-
-
-async def _update_group(
-    namesrv: str, group: str, cluster: str | None, broker: str | None, wanted: Mapping[str, object], as_json: bool
-) -> None:
-    check_group(group)
-    async with open_session(namesrv) as session:
-
-        async def change(address: str) -> Changes:
-            before = await settings_at(session, group, address)
-            config = {**(before or to_builtins(SubscriptionGroupConfig(groupName=group))), **wanted}
-            await session.request(address, RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=encode_body(config))
-            return {key: (before.get(key), now) for key, now in wanted.items() if before.get(key) != now}
-
-        await apply_to_each(group, await leaders(session, cluster, broker), change, as_json)
+    await report_change(group, admin.update_group(group, settings=wanted, cluster=cluster, broker=broker), as_json)
 
 
 @click.command("getConsumerConfig")
 @namesrv_option
 @click.option("-g", "--group", required=True, help="Consumer group.")
 @json_option
-def group_config(namesrv: str, group: str, as_json: bool) -> None:
+@with_admin
+async def group_config(admin: Admin, group: str, as_json: bool) -> None:
     """The settings of a consumer group at each broker that knows it."""
-
-    async def run() -> None:
-        async with open_session(namesrv) as session:
-            requested = await session.leaders()
-            reported = await in_parallel(requested.values(), partial(settings_at, session, group))
-            found = {name: settings for name, settings in zip(requested, reported, strict=True) if settings}
-            if not found:
-                raise await _no_such_group(session, group, next(iter(requested.values())))
-        if as_json:
-            print_json(found)
-            return
-        rows = [[name, key, value] for name, settings in found.items() for key, value in sorted(settings.items())]
-        print_table(["broker", "setting", "value"], rows)
-
-    run_async(run)
+    found = await admin.group_settings(group)
+    if as_json:
+        print_json(found)
+        return
+    rows = [[name, key, value] for name, settings in found.items() for key, value in sorted(settings.items())]
+    print_table(["broker", "setting", "value"], rows)
 
 
 @click.command("deleteSubGroup")
@@ -274,54 +222,25 @@ def group_config(namesrv: str, group: str, as_json: bool) -> None:
 @click.option("-r", "--remove-offset", type=bool, default=False, show_default=True, help="Forget where it stands, too?")
 @yes_option
 @json_option
-def delete_group(
-    namesrv: str,
-    group: str,
-    cluster: str | None,
-    broker: str | None,
-    remove_offset: bool,
-    yes: bool,
-    as_json: bool,
+@with_admin
+async def delete_group(
+    admin: Admin, group: str, cluster: str | None, broker: str | None, remove_offset: bool, yes: bool, as_json: bool
 ) -> None:
     """Delete a consumer group with its retries and dead letters; says first what goes, and asks."""
-    run_async(partial(_delete_group, namesrv, group, cluster, broker, remove_offset, yes, as_json))
-
-
-async def _delete_group(
-    namesrv: str, group: str, cluster: str | None, broker: str | None, forget: bool, yes: bool, as_json: bool
-) -> None:
-    derived = (retry_topic(group), dlq_topic(group))
-    async with open_session(namesrv) as session:
-        targets = await leaders(session, cluster, broker)
-        knowing = (await groups_by_broker(session, targets)).get(group)
-        if not knowing:
-            raise await _no_such_group(session, group, next(iter(targets.values())))
-        targets = {name: targets[name] for name in knowing}
-        if not yes:
-            consumers = [
-                each for each in await in_parallel(targets.values(), partial(connected, session, group)) if each
-            ]
-            letters = await in_parallel(targets.values(), partial(queue_offsets, session, derived[1]))
-            members = len({member.clientId for each, _ in consumers for member in each.connectionSet})
-            count = sum(each.maxOffset - each.minOffset for found in letters if found for each in found.values())
-            offsets = "are forgotten" if forget else "stay, for a group of the same name (-r true forgets them)"
-            back = " (they make it anew)" if members else ""
-            confirm_deletion(
-                f"{group} has {members} members connected{back} and {count} dead letters, which go with it;"
-                f" its offsets {offsets}"
-            )
-
-        async def delete(address: str) -> Changes:
-            clean = str(forget).lower()  # RocketMQ 5 and 4 have a name each for it
-            ext = {"groupName": group, "cleanOffset": clean, "removeOffset": clean}
-            await session.request(address, RequestCode.DELETE_SUBSCRIPTIONGROUP, ext)
-            for topic in derived:
-                await session.request(
-                    address, RequestCode.DELETE_TOPIC_IN_BROKER, TopicStatsHeader(topic=topic).to_ext()
-                )
-            return {}
-
-        await apply_to_each(group, targets, delete, as_json, done="deleted")
+    if not yes:
+        await admin.group_settings(group, cluster=cluster, broker=broker)  # raises if there is no such group
+        members = len((await admin.group_members(group, broker=broker)).members)
+        count = sum(
+            each.messages for each in await admin.topic_queues(dlq_topic(group), cluster=cluster, broker=broker)
+        )
+        offsets = "are forgotten" if remove_offset else "stay, for a group of the same name (-r true forgets them)"
+        back = " (they make it anew)" if members else ""
+        confirm_deletion(
+            f"{group} has {members} members connected{back} and {count} dead letters, which go with it;"
+            f" its offsets {offsets}"
+        )
+    change = admin.delete_group(group, offsets=remove_offset, cluster=cluster, broker=broker)
+    await report_change(group, change, as_json, done="deleted")
 
 
 @click.group("consumer")
@@ -337,29 +256,29 @@ def consumer() -> None:
 @click.option("--only-back", is_flag=True, help="Leave queues alone where it would go forward.")
 @namesrv_option
 @json_option
-def reset(group: str, topic: str, to: str, queue: str | None, only_back: bool, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def reset(
+    admin: Admin, group: str, topic: str, to: str, queue: str | None, only_back: bool, as_json: bool
+) -> None:
     """Have GROUP go on from another place: its members are moved at once."""
     place = _place(to)
     if isinstance(place, int) and queue is None:
         fail(f"--to {to}: an offset belongs to one queue, give it with -q BROKER:NUMBER; a time is 2031-05-01T12:00", 2)
     only = _queue(topic, queue) if queue else None
-    run_async(partial(_reset, namesrv, group, topic, place, only, not only_back, as_json))
+    await _reset(admin, group, topic, place, only, not only_back, as_json)
 
 
 async def _reset(
-    namesrv: str, group: str, topic: str, place: Position, only: trimq.Queue | None, force: bool, as_json: bool
+    admin: Admin, group: str, topic: str, place: Position, only: Queue | None, force: bool, as_json: bool
 ) -> None:
-    import trimq
-
-    async with trimq.connect(namesrv) as mq:
-        if only is not None:
-            known = (await mq.admin.cluster()).groups
-            named = [each.name for each in known if only.group in (each.name, *each.addresses.values())]
-            if not named:
-                names = ", ".join(each.name for each in known)
-                raise NoRoute(f"broker {only.group} is not registered", advice=f"known: {names}")
-            only = trimq.Queue(topic, named[0], only.id)
-        _show(await mq.admin.reset(group, topic, to=place, queue=only, force=force), as_json)
+    if only is not None:
+        known = (await admin.cluster()).groups
+        named = [each.name for each in known if only.group in (each.name, *each.addresses.values())]
+        if not named:
+            names = ", ".join(each.name for each in known)
+            raise NoRoute(f"broker {only.group} is not registered", advice=f"known: {names}")
+        only = Queue(topic, named[0], only.id)
+    _show(await admin.reset(group, topic, to=place, queue=only, force=force), as_json)
 
 
 @click.command("resetOffsetByTime")
@@ -374,8 +293,9 @@ async def _reset(
 @click.option("-q", "--queue", "number", type=click.IntRange(0), help="Only this queue.")
 @click.option("-o", "--offset", type=click.IntRange(0), help="With -q: this offset instead of a time.")
 @json_option
-def reset_by_time(
-    namesrv: str,
+@with_admin
+async def reset_by_time(
+    admin: Admin,
     group: str,
     topic: str,
     timestamp: str | None,
@@ -393,14 +313,12 @@ def reset_by_time(
     only = None if broker is None else _queue(topic, f"{broker}:{number}")
     place = offset if timestamp is None else _time(timestamp)
     assert place is not None
-    run_async(partial(_reset, namesrv, group, topic, place, only, force, as_json))
+    await _reset(admin, group, topic, place, only, force, as_json)
 
 
 def _time(text: str) -> Position:
     """As mqadmin has it: `now` and -1 are the end, 0 is before everything."""
-    import trimq
-
-    ends = {"now": trimq.Start.LAST, "-1": trimq.Start.LAST, "0": trimq.Start.FIRST}
+    ends = {"now": Start.LAST, "-1": Start.LAST, "0": Start.FIRST}
     return ends.get(text.strip().lower()) or read_time(text, "-s")
 
 
@@ -409,12 +327,13 @@ def _time(text: str) -> Position:
 @click.option("-t", "--topic", required=True)
 @namesrv_option
 @json_option
-def skip(group: str, topic: str, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def skip(admin: Admin, group: str, topic: str, as_json: bool) -> None:
     """Skip what GROUP has not consumed: it goes on with what is sent from now on.
 
     Messages in the group's retry topics, and push retries in their delay, still come.
     """
-    run_async(partial(_reset, namesrv, group, topic, _place("last"), None, True, as_json))
+    await _reset(admin, group, topic, _place("last"), None, True, as_json)
 
 
 @consumer.command("clone")
@@ -423,20 +342,14 @@ def skip(group: str, topic: str, namesrv: str, as_json: bool) -> None:
 @click.option("-t", "--topic", default="", help="Only this topic; else all of the source's.")
 @namesrv_option
 @json_option
-def clone(source: str, destination: str, topic: str, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def clone(admin: Admin, source: str, destination: str, topic: str, as_json: bool) -> None:
     """Copy one consumer group's offsets to another."""
-
-    async def run() -> None:
-        import trimq
-
-        async with trimq.connect(namesrv) as mq:
-            await mq.admin.clone(source, destination, topic)
-        if as_json:
-            print_json({"source": source, "destination": destination, "topic": topic or None})
-        else:
-            echo(f"{destination} stands where {source} stands")
-
-    run_async(run)
+    await admin.clone(source, destination, topic)
+    if as_json:
+        print_json({"source": source, "destination": destination, "topic": topic or None})
+    else:
+        echo(f"{destination} stands where {source} stands")
 
 
 @consumer.command("where")
@@ -444,45 +357,35 @@ def clone(source: str, destination: str, topic: str, namesrv: str, as_json: bool
 @click.option("-t", "--topic", required=True)
 @namesrv_option
 @json_option
-def where(group: str, topic: str, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def where(admin: Admin, group: str, topic: str, as_json: bool) -> None:
     """What each connected member says it has reached."""
-
-    async def run() -> None:
-        import trimq
-
-        async with trimq.connect(namesrv) as mq:
-            found = await mq.admin.positions(group, topic)
-        if as_json:
-            print_json({client: {str(q): at for q, at in sorted(table.items())} for client, table in found.items()})
-            return
-        rows = [
-            [client, queue.group, queue.id, offset]
-            for client, table in sorted(found.items())
-            for queue, offset in sorted(table.items())
-        ]
-        print_table(["client", "broker", "queue", "offset"], rows)
-
-    run_async(run)
+    found = await admin.positions(group, topic)
+    if as_json:
+        print_json({client: {str(q): at for q, at in sorted(table.items())} for client, table in found.items()})
+        return
+    rows = [
+        [client, queue.group, queue.id, offset]
+        for client, table in sorted(found.items())
+        for queue, offset in sorted(table.items())
+    ]
+    print_table(["client", "broker", "queue", "offset"], rows)
 
 
 def _place(text: str) -> Position:
-    import trimq
-
     word = text.strip().lower()
     if word in ("first", "last", "now"):
-        return trimq.Start.FIRST if word == "first" else trimq.Start.LAST
+        return Start.FIRST if word == "first" else Start.LAST
     if word.isascii() and word.isdigit():
         return int(word)
     return read_time(text, "--to")
 
 
-def _queue(topic: str, text: str) -> trimq.Queue:
-    import trimq
-
+def _queue(topic: str, text: str) -> Queue:
     broker, sep, number = text.rpartition(":")
     if not sep or not number.isascii() or not number.isdigit():
         fail(f"-q {text}: a queue is written BROKER:NUMBER, as in broker-a:0", 2)
-    return trimq.Queue(topic, broker, int(number))
+    return Queue(topic, broker, int(number))
 
 
 _topics = click.option("-t", "--topic", "topics", multiple=True, help="Only this topic. Repeatable.")
@@ -497,10 +400,11 @@ _cut_name = click.option("--name", required=True, help="Of the cut.")
 @_at
 @_topics
 @json_option
-def history(namesrv: str, group: str, at: str, topics: tuple[str, ...], as_json: bool) -> None:
+@with_admin
+async def history(admin: Admin, group: str, at: str, topics: tuple[str, ...], as_json: bool) -> None:
     """Where a consumer group stood at a time."""
     when = read_time(at, "--at")
-    _show(with_client(namesrv, lambda mq: mq.admin.offsets_at(group, when, *topics)), as_json)
+    _show(await admin.offsets_at(group, when, *topics), as_json)
 
 
 @consumer.command("replay")
@@ -510,11 +414,12 @@ def history(namesrv: str, group: str, at: str, topics: tuple[str, ...], as_json:
 @_into
 @_topics
 @json_option
-def replay(namesrv: str, group: str, at: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
+@with_admin
+async def replay(admin: Admin, group: str, at: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
     """Have a new consumer group begin where another one stood at a time."""
     when = read_time(at, "--at")
-    offsets = with_client(namesrv, lambda mq: mq.admin.offsets_at(group, when, *topics))
-    with_client(namesrv, lambda mq: mq.admin.replay(into, offsets))
+    offsets = await admin.offsets_at(group, when, *topics)
+    await admin.replay(into, offsets)
     _show(offsets, as_json)
 
 
@@ -527,18 +432,20 @@ def cut() -> None:
 @namesrv_option
 @_cut_name
 @json_option
-def cut_create(namesrv: str, name: str, as_json: bool) -> None:
+@with_admin
+async def cut_create(admin: Admin, name: str, as_json: bool) -> None:
     """Give a name to the present ends of all queues."""
-    _show_cuts([with_client(namesrv, lambda mq: mq.admin.create_cut(name))], as_json)
+    _show_cuts([await admin.create_cut(name)], as_json)
 
 
 @cut.command("list")
 @namesrv_option
 @json_option
-def cut_list(namesrv: str, as_json: bool) -> None:
+@with_admin
+async def cut_list(admin: Admin, as_json: bool) -> None:
     """All cuts, the oldest first."""
-    _show_cuts(with_client(namesrv, lambda mq: mq.admin.cuts()), as_json)
-    run_async(partial(require_all, namesrv))
+    _show_cuts(await admin.cuts(), as_json)
+    await admin.session.require_all()
 
 
 @cut.command("show")
@@ -546,9 +453,10 @@ def cut_list(namesrv: str, as_json: bool) -> None:
 @_cut_name
 @_topics
 @json_option
-def cut_show(namesrv: str, name: str, topics: tuple[str, ...], as_json: bool) -> None:
+@with_admin
+async def cut_show(admin: Admin, name: str, topics: tuple[str, ...], as_json: bool) -> None:
     """The first offset after a cut in each queue."""
-    _show(with_client(namesrv, lambda mq: mq.admin.cut_offsets(name, *topics)), as_json)
+    _show(await admin.cut_offsets(name, *topics), as_json)
 
 
 @cut.command("replay")
@@ -557,10 +465,11 @@ def cut_show(namesrv: str, name: str, topics: tuple[str, ...], as_json: bool) ->
 @_into
 @_topics
 @json_option
-def cut_replay(namesrv: str, name: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
+@with_admin
+async def cut_replay(admin: Admin, name: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
     """Have a new consumer group begin at a cut."""
-    offsets = with_client(namesrv, lambda mq: mq.admin.cut_offsets(name, *topics))
-    with_client(namesrv, lambda mq: mq.admin.replay(into, offsets))
+    offsets = await admin.cut_offsets(name, *topics)
+    await admin.replay(into, offsets)
     _show(offsets, as_json)
 
 
@@ -568,9 +477,10 @@ def cut_replay(namesrv: str, name: str, into: str, topics: tuple[str, ...], as_j
 @namesrv_option
 @_cut_name
 @json_option
-def cut_delete(namesrv: str, name: str, as_json: bool) -> None:
+@with_admin
+async def cut_delete(admin: Admin, name: str, as_json: bool) -> None:
     """Forget a cut; messages stay. Exit status 1 when there is none of this name."""
-    if not with_client(namesrv, lambda mq: mq.admin.delete_cut(name)):
+    if not await admin.delete_cut(name):
         fail(f"there is no cut {name}: trimq admin cut list shows all")
     if as_json:
         print_json({"name": name, "deleted": True})
@@ -586,7 +496,7 @@ def _show_cuts(cuts: Sequence[Cut], as_json: bool) -> None:
         print_table(["cut", "made (UTC)", "brokers", "missing"], rows)
 
 
-def _show(offsets: Mapping[trimq.Queue, int], as_json: bool) -> None:
+def _show(offsets: Mapping[Queue, int], as_json: bool) -> None:
     rows = [[queue.topic, queue.group, queue.id, offset] for queue, offset in sorted(offsets.items())]
     if as_json:
         print_json([dict(zip(("topic", "broker", "queue", "offset"), row, strict=True)) for row in rows])
@@ -599,24 +509,20 @@ def _show(offsets: Mapping[trimq.Queue, int], as_json: bool) -> None:
 @click.option("-t", "--topic", help="Only this topic.")
 @click.option("-a", "--active", is_flag=True, help="Only topics with messages within 24 hours.")
 @json_option
-def stats_all(namesrv: str, topic: str | None, active: bool, as_json: bool) -> None:
+@with_admin
+async def stats_all(admin: Admin, topic: str | None, active: bool, as_json: bool) -> None:
     """What came and went by topic and consumer group, and which topics nobody reads."""
-    run_async(partial(_stats_all, namesrv, topic, active, as_json))
+    topics = [topic] if topic else [each for each in await admin.session.topics() if not _internal(each)]
+    await admin.session.require_all(topic=topic or "")
+    at = await admin.session.leaders()
+    with progress("asking", len(topics)) as moved:
 
+        async def one(name: str) -> list[Traffic]:
+            found = await traffic(admin.session, name, at)
+            moved(1)
+            return found
 
-async def _stats_all(namesrv: str, topic: str | None, active: bool, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        topics = [topic] if topic else [each for each in await session.topics() if not _internal(each)]
-        await session.require_all(topic=topic or "")
-        at = await session.leaders()
-        with progress("asking", len(topics)) as moved:
-
-            async def one(name: str) -> list[Traffic]:
-                found = await traffic(session, name, at)
-                moved(1)
-                return found
-
-            found = await in_parallel(topics, one)
+        found = await in_parallel(topics, one)
     rows = [row for each in found for row in each if not active or row.in_day or row.out_day]
     if as_json:
         print_json([asdict(row) for row in rows])
@@ -631,7 +537,7 @@ async def _stats_all(namesrv: str, topic: str | None, active: bool, as_json: boo
 
 
 def _internal(topic: str) -> bool:
-    return is_derived(topic) or is_system_topic(topic) or is_reserved(topic) or topic.endswith("_REPLY_TOPIC")
+    return bool(topic_kind(topic)) or topic.endswith("_REPLY_TOPIC")
 
 
 @click.command("brokerConsumeStats")
@@ -640,21 +546,20 @@ def _internal(topic: str) -> bool:
 @broker_option
 @click.option("-l", "--level", type=click.IntRange(0), default=0, help="Only queues with at least so many to come.")
 @json_option
-def broker_consume_stats(namesrv: str, cluster: str | None, broker: str | None, level: int, as_json: bool) -> None:
+@with_admin
+async def broker_consume_stats(
+    admin: Admin, cluster: str | None, broker: str | None, level: int, as_json: bool
+) -> None:
     """Consumer groups of a broker queue by queue, those furthest behind first."""
-    run_async(partial(_consume_stats, namesrv, cluster, broker, level, as_json))
-
-
-async def _consume_stats(namesrv: str, cluster: str | None, broker: str | None, level: int, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-
-        async def one(address: str) -> list[tuple[str, LagRow]]:
-            response = await session.request(address, RequestCode.GET_BROKER_CONSUME_STATS, {"isOrder": "false"})
-            groups = read_consume_stats_list(response.body)
-            return [(group, lag) for group, listed in groups.items() for part in listed for lag in lags_of(part)]
-
-        reported = await in_parallel((await leaders(session, cluster, broker)).values(), one)
-    late = [(group, lag) for each in reported for group, lag in each if lag.behind >= level]
+    at = await leaders(admin.session, cluster, broker)
+    late = [
+        (group, lag)
+        for groups in (await admin.session.read_each(partial(all_progress_at, admin.session), at)).values()
+        for group, parts in groups.items()
+        for part in parts
+        for lag in lags_of(part)
+        if lag.behind >= level
+    ]
     late.sort(key=lambda row: (-row[1].behind, row))
     if as_json:
         print_json([{"group": group, **asdict(lag)} for group, lag in late])

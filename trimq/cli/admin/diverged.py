@@ -91,7 +91,7 @@ def resend(file: Path, namesrv: str, group: str, as_json: bool) -> None:
 def _target(record: Record, group: str) -> tuple[Queue, bool] | None:
     """Its queue, and whether it is still delayed. None for the broker's own records, which no client may send."""
     from trimq import Queue
-    from trimq.backup.waiting import destination
+    from trimq.admin.waiting import destination
 
     delayed = record.topic in _DELAYED
     queue = destination(record, group) if delayed else Queue(record.topic.decode(), group, record.queue_id)

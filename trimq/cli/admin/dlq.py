@@ -6,12 +6,16 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
+from trimq.admin.api import Admin
+from trimq.admin.dead_letters import Buried, Edit
+from trimq.cli.admin.common import (
+    with_admin,
+)
 from trimq.cli.output import (
     body_fields,
     echo,
@@ -22,15 +26,10 @@ from trimq.cli.output import (
     print_table,
     progress,
     read_properties,
-    run_async,
 )
-from trimq.errors import BadRequest, NoRoute
+from trimq.errors import BadRequest
 from trimq.message.names import QUARANTINE_GROUP
 from trimq.typed_text import decode
-
-if TYPE_CHECKING:
-    from trimq.admin.dead_letters import Buried, DeadLetters, Edit
-    from trimq.client.client import Client
 
 __all__ = ["dlq"]
 
@@ -50,22 +49,17 @@ def dlq() -> None:
 @click.option("--open", "only_open", is_flag=True, help="Leave out what was redriven.")
 @click.option("-c", "--count", type=click.IntRange(1), default=100, show_default=True, help="At most so many.")
 @json_option
-def list_letters(namesrv: str, group: str, only_open: bool, count: int, as_json: bool) -> None:
+@with_admin
+async def list_letters(admin: Admin, group: str, only_open: bool, count: int, as_json: bool) -> None:
     """Dead letters, oldest first."""
-    run_async(partial(_list, namesrv, group, only_open, count, as_json))
-
-
-async def _list(namesrv: str, group: str, only_open: bool, count: int, as_json: bool) -> None:
-    from trimq.client.client import connect
-
     found: list[Buried] = []
-    async with connect(namesrv) as mq, mq.admin.dead_letters(group) as letters:
+    async with admin.dead_letters(group) as letters:
         async for letter in letters.read(again=not only_open):
             if len(found) == count:
                 break
             found.append(letter)
         if not found:
-            await _require_group(mq, group)
+            await _require_group(admin, group)
     if as_json:
         print_json([_plain(letter) for letter in found])
         return
@@ -86,16 +80,11 @@ async def _list(namesrv: str, group: str, only_open: bool, count: int, as_json: 
 @group_option
 @click.option("-i", "--id", "wanted", required=True, help="Unique id of the message.")
 @json_option
-def show_letter(namesrv: str, group: str, wanted: str, as_json: bool) -> None:
+@with_admin
+async def show_letter(admin: Admin, group: str, wanted: str, as_json: bool) -> None:
     """One dead letter with everything it carries."""
-    run_async(partial(_show, namesrv, group, wanted, as_json))
-
-
-async def _show(namesrv: str, group: str, wanted: str, as_json: bool) -> None:
-    from trimq.client.client import connect
-
-    async with connect(namesrv) as mq, mq.admin.dead_letters(group) as letters:
-        (letter,) = await _find(letters, [wanted])
+    async with admin.dead_letters(group) as letters:
+        (letter,) = await letters.find_all([wanted])
     if as_json:
         print_json(
             {
@@ -120,11 +109,14 @@ async def _show(namesrv: str, group: str, wanted: str, as_json: bool) -> None:
 @click.option("-i", "--id", "ids", multiple=True, help="These only; may be given several times.")
 @click.option("--to", type=TO, default="group", show_default=True, help="This consumer group only, or its topic.")
 @json_option
-def redrive_letters(namesrv: str, group: str, everything: bool, ids: tuple[str, ...], to: str, as_json: bool) -> None:
+@with_admin
+async def redrive_letters(
+    admin: Admin, group: str, everything: bool, ids: tuple[str, ...], to: str, as_json: bool
+) -> None:
     """Send dead letters again, one result each. Exit status 1 when one of them failed."""
     if everything == bool(ids):
         raise click.UsageError("say --all, or which by -i ID")
-    run_async(partial(_redrive, namesrv, group, ids, to, None, as_json))
+    await _redrive(admin, group, ids, to, None, as_json)
 
 
 @dlq.command("edit")
@@ -137,8 +129,9 @@ def redrive_letters(namesrv: str, group: str, everything: bool, ids: tuple[str, 
 @click.option("--set", "changes", multiple=True, metavar="NAME=VALUE", help="A property; an empty value takes it away.")
 @click.option("--to", type=TO, default="group", show_default=True, help="This consumer group only, or its topic.")
 @json_option
-def edit_letter(
-    namesrv: str,
+@with_admin
+async def edit_letter(
+    admin: Admin,
     group: str,
     wanted: str,
     body: str | None,
@@ -164,20 +157,18 @@ def edit_letter(
             properties={name: value for name, value in properties.items() if value},
         )
 
-    run_async(partial(_redrive, namesrv, group, (wanted,), to, edit, as_json))
+    await _redrive(admin, group, (wanted,), to, edit, as_json)
 
 
 async def _redrive(
-    namesrv: str, group: str, ids: Sequence[str], to: Any, edit: Edit | None, as_json: bool
+    admin: Admin, group: str, ids: Sequence[str], to: Any, edit: Edit | None, as_json: bool
 ) -> None:  # Any: one of TO
-    from trimq.client.client import connect
-
     results: list[dict[str, object]] = []
     # Where each result is printed as it comes, a bar would only be in the way.
     silent = as_json or not sys.stdout.isatty()
     with progress("redriving", len(ids) or None, shown=silent) as moved:
-        async with connect(namesrv) as mq, mq.admin.dead_letters(group) as letters:
-            chosen = await _find(letters, ids) if ids else None
+        async with admin.dead_letters(group) as letters:
+            chosen = await letters.find_all(ids) if ids else None
             async for done in letters.redrive(chosen, to=to, edit=edit, mark=True):
                 moved(1)
                 place = {"queue": str(done.receipt.queue), "offset": done.receipt.offset} if done.receipt else {}
@@ -191,7 +182,7 @@ async def _redrive(
                     )
                     echo(f"{done.letter.id}: {what}")
             if not results:
-                await _require_group(mq, group)
+                await _require_group(admin, group)
     if as_json:
         print_json(results)
     elif not results:
@@ -201,29 +192,17 @@ async def _redrive(
         fail(f"{failed} of {len(results)} dead letters were not sent")
 
 
-async def _require_group(mq: Client, group: str) -> None:
+async def _require_group(admin: Admin, group: str) -> None:
     """A misspelt name must not read as a group without dead letters. Raises `NoRoute`."""
     if group != QUARANTINE_GROUP:
         with suppress(BadRequest):  # the replica groups know it, and differ
-            await mq.admin.retry_policy(group)
+            await admin.retry_policy(group)
 
 
 def _cause(letter: Buried) -> str:
     """Shortened for a table."""
     text = ": ".join(filter(None, (letter.error_type, letter.reason)))
     return text if len(text) <= CAUSE_WIDTH else f"{text[: CAUSE_WIDTH - 3]}..."
-
-
-async def _find(letters: DeadLetters, wanted: Sequence[str]) -> list[Buried]:
-    """The newest dead letter with each of these ids."""
-    found = {letter.id: letter async for letter in letters.read() if letter.id in wanted}
-    missing = [each for each in wanted if each not in found]
-    if missing:
-        raise NoRoute(
-            f"{letters.group} has no dead letter with the id {', '.join(missing)}",
-            advice="trimq admin dlq list -g shows them",
-        )
-    return [found[each] for each in dict.fromkeys(wanted)]  # an id that is given twice is sent once
 
 
 def _content(text: str) -> bytes:

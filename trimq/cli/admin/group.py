@@ -13,43 +13,28 @@ Each command finds the group's replicas through the name servers and asks whiche
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import asdict, dataclass
-from functools import partial
 from typing import Any
 
 import click
-import trio
 
+from trimq.admin.api import Admin
 from trimq.admin.replica_groups import (
     GroupReport,
-    create_group,
-    find_group,
+    Membership,
     is_unsupported,
-    joining,
-    query_group,
-    registered_groups,
-    statuses,
 )
-from trimq.admin.session import Session, in_parallel, open_session
 from trimq.cli import CommandEntry, LazyGroup
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, progress, run_async
-from trimq.errors import BadRequest, BrokerError, NoRoute
+from trimq.cli.admin.common import (
+    with_admin,
+)
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, progress
 from trimq.typed_values import name_servers
 from trimq.wire.body.group import ReplicaStatus
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command
-from trimq.wire.headers.group import (
-    ChangeMembersHeader,
-    PromoteMasterHeader,
-    SetStrategyHeader,
-    TransferLeaderHeader,
-    TrustLogHeader,
-)
 
 __all__ = [
     "add_replica",
-    "change_members",
     "command",
     "create",
     "group_option",
@@ -61,11 +46,8 @@ __all__ = [
     "set_strategy",
     "transfer",
     "trust_log",
-    "until_done",
 ]
 
-
-AGAIN_S = 0.1
 
 group_option: Callable[[Any], Any] = click.option(
     "-g", "--group", required=True, metavar="NAME", help="The replica group (brokerName)."
@@ -86,20 +68,6 @@ def require_observed(views: Iterable[GroupReport]) -> None:
         fail("; ".join(f"the state of {', '.join(places)} is unknown: {why}" for why, places in reasons.items()))
 
 
-async def until_done(session: Session, view: GroupReport, code: int, ext: Mapping[str, str], wait_s: float) -> Command:
-    """`query_group`, again while only time is missing (no leader yet, a learner that catches up), for `wait_s`."""
-    deadline = trio.current_time() + wait_s
-    with progress("waiting for the group"):
-        while True:
-            try:
-                return await query_group(session, view, code, ext)
-            except BrokerError as error:
-                later = error.code in (ResponseCode.SYSTEM_BUSY, ResponseCode.SERVICE_NOT_AVAILABLE)
-                if not later or trio.current_time() >= deadline:
-                    raise
-            await trio.sleep(AGAIN_S)
-
-
 @click.command("create")
 @namesrv_option
 @click.option("-g", "--group", required=True, metavar="NAME", help="The new group (brokerName).")
@@ -109,26 +77,18 @@ async def until_done(session: Session, view: GroupReport, code: int, ext: Mappin
 )  # fmt: skip
 @click.option("--preferred", default="", metavar="NODE", help="Node id of the preferred leader.")
 @json_option
-def create(namesrv: str, group: str, hosts: tuple[str, ...], preferred: str, as_json: bool) -> None:
+@with_admin
+async def create(admin: Admin, group: str, hosts: tuple[str, ...], preferred: str, as_json: bool) -> None:
     """Let running brokers take a new group.
 
     Each process opens an empty replica that shares its peer listener, remembers it for its next start, and the group
     forms when all have opened theirs. Processes on other machines take this only from where their adminAllowFrom says.
     """
-    run_async(partial(_create, namesrv, group, name_servers(";".join(hosts)), preferred, as_json))
-
-
-async def _create(namesrv: str, group: str, hosts: tuple[str, ...], preferred: str, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        known = (await session.cluster()).brokerAddrTable
-        if group in known:
-            raise BadRequest(f"there is a group {group} already: add-replica adds replicas to it")
-        made = await create_group(session, group, hosts, preferred)
+    made = await admin.create_replica_group(group, name_servers(";".join(hosts)), preferred=preferred)
     if as_json:
         print_json({"group": group, "replicas": made})
-        return
-    for node, addr in made.items():
-        echo(f"{group}: {node} at {addr}")
+    else:
+        echo(*(f"{group}: {node} at {addr}" for node, addr in made.items()))
 
 
 @click.command("transfer")
@@ -136,21 +96,14 @@ async def _create(namesrv: str, group: str, hosts: tuple[str, ...], preferred: s
 @group_option
 @click.option("-t", "--to", "node", default="", metavar="NODE", help="Node id. Default: whoever is best placed.")
 @json_option
-def transfer(namesrv: str, group: str, node: str, as_json: bool) -> None:
+@with_admin
+async def transfer(admin: Admin, group: str, node: str, as_json: bool) -> None:
     """Hand leadership of a group to another replica. Takes some ten milliseconds; nothing is lost."""
-    run_async(partial(_transfer, namesrv, group, node, as_json))
-
-
-async def _transfer(namesrv: str, group: str, node: str, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        view = await find_group(session, group)
-        await query_group(
-            session, view, RequestCode.TRANSFER_GROUP_LEADER, TransferLeaderHeader(group=group, node=node).to_ext()
-        )
+    await admin.transfer_leader(group, node)
     if as_json:
         print_json({"group": group, "to": node or None})
-        return
-    echo(f"{group}: leadership handed over" + (f" to {node}" if node else ""))
+    else:
+        echo(f"{group}: leadership handed over" + (f" to {node}" if node else ""))
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,14 +131,10 @@ class ReplicaRow:
 @namesrv_option
 @click.option("-g", "--group", help="Only this one.")
 @json_option
-def list_groups(namesrv: str, group: str | None, as_json: bool) -> None:
+@with_admin
+async def list_groups(admin: Admin, group: str | None, as_json: bool) -> None:
     """Replica groups, their replicas, who leads and who lags. Exit status 1 if a replica's state is unknown."""
-    run_async(partial(_list, namesrv, group, as_json))
-
-
-async def _list(namesrv: str, group: str | None, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        views = await in_parallel(await registered_groups(session, group), partial(statuses, session))
+    views = await admin.replica_groups(group)
     rows = [row for view in views for row in _rows(view)]
     if as_json:
         print_json([asdict(row) for row in rows])
@@ -256,13 +205,14 @@ node_option = click.option("-r", "--replica", "node", required=True, metavar="NO
 )
 @wait_option
 @json_option
-def add_replica(namesrv: str, group: str, address: str, rank: int, wait_s: float, as_json: bool) -> None:
+@with_admin
+async def add_replica(admin: Admin, group: str, address: str, rank: int, wait_s: float, as_json: bool) -> None:
     """Add a replica as a learner.
 
     Start its broker first, with the group's brokerName, an empty store and dLegerPeers that name itself and the present
     members: it then waits to be added. It copies the log; make it a voter with promote-learner.
     """
-    run_async(partial(_add, namesrv, group, address, rank, wait_s, as_json))
+    await _report_members(group, admin.add_replica(group, address, rank=rank, wait=wait_s), as_json)
 
 
 @click.command("promote-learner")
@@ -271,9 +221,10 @@ def add_replica(namesrv: str, group: str, address: str, rank: int, wait_s: float
 @node_option
 @wait_option
 @json_option
-def promote_learner(namesrv: str, group: str, node: str, wait_s: float, as_json: bool) -> None:
+@with_admin
+async def promote_learner(admin: Admin, group: str, node: str, wait_s: float, as_json: bool) -> None:
     """Make a learner a voter, once it has caught up."""
-    run_async(partial(_change, namesrv, group, "promote", node, False, wait_s, as_json))
+    await _report_members(group, admin.promote_learner(group, node, wait=wait_s), as_json)
 
 
 @click.command("remove-replica")
@@ -283,45 +234,23 @@ def promote_learner(namesrv: str, group: str, node: str, wait_s: float, as_json:
 @click.option("--maintenance", is_flag=True, help="Two voters or fewer may be left, for the time of a maintenance.")
 @wait_option
 @json_option
-def remove_replica(namesrv: str, group: str, node: str, maintenance: bool, wait_s: float, as_json: bool) -> None:
+@with_admin
+async def remove_replica(admin: Admin, group: str, node: str, maintenance: bool, wait_s: float, as_json: bool) -> None:
     """Remove a voter or a learner. A leader that is removed hands over.
 
     Its broker may be stopped afterwards. To take the node back it needs an empty store: add-replica.
     """
-    run_async(partial(_change, namesrv, group, "remove", node, maintenance, wait_s, as_json))
+    await _report_members(group, admin.remove_replica(group, node, maintenance=maintenance, wait=wait_s), as_json)
 
 
-async def _add(namesrv: str, group: str, address: str, rank: int, wait_s: float, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        view = await find_group(session, group)
-        header = await joining(session, group, address, rank)
-        print_members(view, await change_members(session, view, header, wait_s), as_json)
-
-
-async def _change(
-    namesrv: str, group: str, action: str, node: str, maintenance: bool, wait_s: float, as_json: bool
-) -> None:
-    async with open_session(namesrv) as session:
-        view = await find_group(session, group)
-        header = ChangeMembersHeader(group=group, action=action, node=node, maintenance=maintenance)
-        print_members(view, await change_members(session, view, header, wait_s), as_json)
-
-
-async def change_members(
-    session: Session, view: GroupReport, header: ChangeMembersHeader, wait_s: float
-) -> dict[str, str]:
-    """Make one change; returns `voters` and `learners` as the leader has them now, joined by commas."""
-    response = await until_done(session, view, RequestCode.CHANGE_GROUP_MEMBERS, header.to_ext(), wait_s)
-    return {key: str(response.ext.get(key, "")) for key in ("voters", "learners")}
-
-
-def print_members(view: GroupReport, members: dict[str, str], as_json: bool) -> None:
-    """The group as it is now."""
+async def _report_members(group: str, change: Awaitable[Membership], as_json: bool) -> None:
+    with progress("waiting for the group"):
+        members = await change
     if as_json:
-        print_json({"group": view.name, **{key: value.split(",") if value else [] for key, value in members.items()}})
-        return
-    learners = f", learners {members['learners']}" if members["learners"] else ""
-    echo(f"{view.name}: voters {members['voters']}{learners}")
+        print_json({"group": group, **asdict(members)})
+    else:
+        learners = f", learners {','.join(members.learners)}" if members.learners else ""
+        echo(f"{group}: voters {','.join(members.voters)}{learners}")
 
 
 @click.command("set-strategy")
@@ -330,20 +259,14 @@ def print_members(view: GroupReport, members: dict[str, str], as_json: bool) -> 
 @click.option("-s", "--strategy", required=True, type=click.Choice(["raft", "sync", "async"]))
 @click.option("--required", type=click.IntRange(min=0), default=0, help="sync: replicas that must hold an entry.")
 @json_option
-def set_strategy(namesrv: str, group: str, strategy: str, required: int, as_json: bool) -> None:
+@with_admin
+async def set_strategy(admin: Admin, group: str, strategy: str, required: int, as_json: bool) -> None:
     """Move a live group to another replication strategy."""
-    header = SetStrategyHeader(group=group, strategy=strategy, required=required)
-    run_async(partial(_set_strategy, namesrv, header, as_json))
-
-
-async def _set_strategy(namesrv: str, header: SetStrategyHeader, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        view = await find_group(session, header.group)
-        await query_group(session, view, RequestCode.SET_GROUP_STRATEGY, header.to_ext())
+    await admin.set_strategy(group, strategy, required=required)
     if as_json:
-        print_json({"group": header.group, "strategy": header.strategy})
-        return
-    echo(f"{header.group}: strategy {header.strategy}")
+        print_json({"group": group, "strategy": strategy})
+    else:
+        echo(f"{group}: strategy {strategy}")
 
 
 @click.command("promote")
@@ -352,30 +275,14 @@ async def _set_strategy(namesrv: str, header: SetStrategyHeader, as_json: bool) 
 @click.option("-r", "--replica", "node", required=True, metavar="NODE", help="The slave that becomes the master.")
 @click.option("--force", is_flag=True, help="Also without proof that it holds every acknowledged message.")
 @json_option
-def promote(namesrv: str, group: str, node: str, force: bool, as_json: bool) -> None:
+@with_admin
+async def promote(admin: Admin, group: str, node: str, force: bool, as_json: bool) -> None:
     """Make a slave of a master-slave group its master."""
-    run_async(partial(_promote, namesrv, PromoteMasterHeader(group=group, node=node, force=force), as_json))
-
-
-async def _promote(namesrv: str, header: PromoteMasterHeader, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        view = await find_group(session, header.group)
-        response = await session.request(_address_of(view, header.node), RequestCode.PROMOTE_MASTER, header.to_ext())
-    may_lose = response.ext.get("mayLose", "")
+    may_lose = await admin.promote_master(group, node, force=force)
     if as_json:
-        print_json({"group": header.group, "master": header.node, "may_lose": may_lose})
-        return
-    echo(f"{header.group}: {header.node} is master")
-    if may_lose:
-        echo(f"what may be lost: {may_lose}")
-
-
-def _address_of(view: GroupReport, node: str) -> str:
-    replica = (view.replicas or {}).get(node)
-    if replica is None or not replica.addr:
-        known = ", ".join(sorted(view.replicas or {})) or min(view.refusals.values(), default="none answers")
-        raise NoRoute(f"{node} is no known replica of {view.name}", advice=f"replicas: {known}")
-    return replica.addr
+        print_json({"group": group, "master": node, "may_lose": may_lose})
+    else:
+        echo(f"{group}: {node} is master", *([f"what may be lost: {may_lose}"] if may_lose else []))
 
 
 @click.command("trust-log")
@@ -385,28 +292,19 @@ def _address_of(view: GroupReport, node: str) -> str:
 @click.option("-a", "--address", default="", metavar="HOST:PORT", help="Its client address, if no name server has it.")
 @click.option("--accept-loss", is_flag=True, help="What may be lost by it is given up.")
 @json_option
-def trust_log(namesrv: str, group: str, node: str, address: str, accept_loss: bool, as_json: bool) -> None:
+@with_admin
+async def trust_log(admin: Admin, group: str, node: str, address: str, accept_loss: bool, as_json: bool) -> None:
     """Let a suspect replica vote and lead with the log that it has.
 
     Only for a group that elects no leader because too many replicas are suspect or lost for good. A replica that comes
     back afterwards with what was given up takes no part: the same command makes it take its group's log. Without
     --accept-loss nothing is done: the refusal says what may be lost.
     """
-    header = TrustLogHeader(group=group, node=node, accept_loss=accept_loss)
-    run_async(partial(_trust, namesrv, header, address, as_json))
-
-
-async def _trust(namesrv: str, header: TrustLogHeader, address: str, as_json: bool) -> None:
-    async with open_session(namesrv) as session:
-        if not address:
-            address = _address_of(await find_group(session, header.group), header.node)
-        response = await session.request(address, RequestCode.TRUST_LOG, header.to_ext())
-    may_lose = response.ext.get("mayLose", "")
+    may_lose = await admin.trust_log(group, node, address=address, accept_loss=accept_loss)
     if as_json:
-        print_json({"group": header.group, "trusted": header.node, "may_lose": may_lose})
-        return
-    echo(f"{header.group}: the loss is accepted, {header.node} takes part again")
-    echo(f"what may be lost: {may_lose}")
+        print_json({"group": group, "trusted": node, "may_lose": may_lose})
+    else:
+        echo(f"{group}: the loss is accepted, {node} takes part again", f"what may be lost: {may_lose}")
 
 
 command = LazyGroup(

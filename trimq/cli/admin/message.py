@@ -9,13 +9,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import datetime
-from functools import partial
-from typing import TYPE_CHECKING
 
 import click
 
+import trimq
+from trimq.admin.api import Admin
+from trimq.admin.history import Schedule
+from trimq.admin.messages import UNTRACKABLE, Track, known_queue
 from trimq.admin.times import utc
-from trimq.cli.admin.browse import fields, known_queue, stamp
+from trimq.cli.admin.browse import fields, stamp
+from trimq.cli.admin.common import (
+    with_admin,
+)
 from trimq.cli.output import (
     echo,
     fail,
@@ -29,10 +34,6 @@ from trimq.cli.output import (
 )
 from trimq.errors import NoRoute
 from trimq.message.trace import TRACE_TOPIC
-
-if TYPE_CHECKING:
-    import trimq
-    from trimq.client.admin import Schedule, Track
 
 __all__ = [
     "fields",
@@ -61,20 +62,14 @@ def message() -> None:
 @_topic
 @namesrv_option
 @json_option
-def show(id: str, topic: str, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def show(admin: Admin, id: str, topic: str, as_json: bool) -> None:
     """One message, also when the broker whose address is in its id is gone."""
-
-    async def run() -> None:
-        import trimq
-
-        async with trimq.connect(namesrv) as mq:
-            found = await _one(mq, id, topic)
-        if as_json:
-            print_json(fields(found))
-        else:
-            _print(found)
-
-    run_async(run)
+    found = await _one(admin, id, topic)
+    if as_json:
+        print_json(fields(found))
+    else:
+        _print(found)
 
 
 @message.command("find")
@@ -85,19 +80,19 @@ def show(id: str, topic: str, namesrv: str, as_json: bool) -> None:
 @click.option("--limit", type=click.IntRange(1, 64), default=32, show_default=True)
 @namesrv_option
 @json_option
-def find(topic: str, key: str, since: str | None, until: str | None, limit: int, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def find(
+    admin: Admin, topic: str, key: str, since: str | None, until: str | None, limit: int, as_json: bool
+) -> None:
     """Messages with a business key, newest first."""
     begin, end = _time(since, "--since"), _time(until, "--until")
-    run_async(partial(_find, namesrv, topic, key, begin, end, limit, as_json))
+    await _find(admin, topic, key, begin, end, limit, as_json)
 
 
 async def _find(
-    namesrv: str, topic: str, key: str, since: datetime | None, until: datetime | None, limit: int, as_json: bool
+    admin: Admin, topic: str, key: str, since: datetime | None, until: datetime | None, limit: int, as_json: bool
 ) -> None:
-    import trimq
-
-    async with trimq.connect(namesrv) as mq:
-        found = await mq.admin.find(topic, key, since=since, until=until, limit=limit)
+    found = await admin.find(topic, key, since=since, until=until, limit=limit)
     if as_json:
         print_json([fields(each) for each in found])
         return
@@ -112,21 +107,15 @@ async def _find(
 @_topic
 @namesrv_option
 @json_option
-def track(id: str, topic: str, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def track(admin: Admin, id: str, topic: str, as_json: bool) -> None:
     """Who has consumed a message. Exit status 1 if that is unknown for a consumer group."""
-
-    async def run() -> None:
-        import trimq
-
-        async with trimq.connect(namesrv) as mq:
-            tracks = await mq.admin.track(await _one(mq, id, topic))
-        if as_json:
-            print_json(_plain(tracks))
-        else:
-            _print_tracks(tracks)
-        _require_known(tracks)
-
-    run_async(run)
+    tracks = await admin.track(await _one(admin, id, topic))
+    if as_json:
+        print_json(_plain(tracks))
+    else:
+        _print_tracks(tracks)
+    _require_known(tracks)
 
 
 @message.command("trace")
@@ -134,26 +123,20 @@ def track(id: str, topic: str, namesrv: str, as_json: bool) -> None:
 @click.option("-t", "--trace-topic", default=TRACE_TOPIC, show_default=True)
 @namesrv_option
 @json_option
-def trace(id: str, trace_topic: str, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def trace(admin: Admin, id: str, trace_topic: str, as_json: bool) -> None:
     """What the traces say of a message: who sent it, who got it, how long each took."""
-
-    async def run() -> None:
-        import trimq
-
-        async with trimq.connect(namesrv) as mq:
-            found = await mq.admin.trace(id, trace_topic)
-        if as_json:
-            print_json([asdict(each) for each in found])
-            return
-        print_table(
-            ["step", "group", "topic", "at (UTC)", "ms", "ok", "attempt", "host"],
-            [
-                [s.what, s.group, s.topic, stamp(s.at_ms) if s.at_ms else "", s.cost_ms, s.success, s.attempt, s.host]
-                for s in found
-            ],
-        )
-
-    run_async(run)
+    found = await admin.trace(id, trace_topic)
+    if as_json:
+        print_json([asdict(each) for each in found])
+        return
+    print_table(
+        ["step", "group", "topic", "at (UTC)", "ms", "ok", "attempt", "host"],
+        [
+            [s.what, s.group, s.topic, stamp(s.at_ms) if s.at_ms else "", s.cost_ms, s.success, s.attempt, s.host]
+            for s in found
+        ],
+    )
 
 
 @message.command("consume")
@@ -163,16 +146,14 @@ def trace(id: str, trace_topic: str, namesrv: str, as_json: bool) -> None:
 @click.option("-c", "--client", required=True, help="Client id of the member that shall process it.")
 @namesrv_option
 @json_option
-def consume(id: str, topic: str, group: str, client: str, namesrv: str, as_json: bool) -> None:
+@with_admin
+async def consume(admin: Admin, id: str, topic: str, group: str, client: str, as_json: bool) -> None:
     """Have one member of a consumer group process one message now, outside its queues and offsets."""
-    run_async(partial(_consume, namesrv, id, topic, group, client, as_json))
+    await _consume(admin, id, topic, group, client, as_json)
 
 
-async def _consume(namesrv: str, id: str, topic: str, group: str, client: str, as_json: bool) -> None:
-    import trimq
-
-    async with trimq.connect(namesrv) as mq:
-        result = await mq.admin.consume_directly(group, client, await _one(mq, id, topic))
+async def _consume(admin: Admin, id: str, topic: str, group: str, client: str, as_json: bool) -> None:
+    result = await admin.consume_directly(group, client, await _one(admin, id, topic))
     if as_json:
         print_json({"result": result.consumeResult, "ms": result.spentTimeMills, "remark": result.remark})
     else:
@@ -192,9 +173,10 @@ _client = click.option("-d", "--client", help="With -g: client id of the member 
 @_group
 @_client
 @json_option
-def query_by_id(namesrv: str, id: str, topic: str, group: str | None, client: str | None, as_json: bool) -> None:
+@with_admin
+async def query_by_id(admin: Admin, id: str, topic: str, group: str | None, client: str | None, as_json: bool) -> None:
     """One message with all it carries, and who has consumed it."""
-    _query(namesrv, id, topic, group, client, as_json)
+    await _query(admin, id, topic, group, client, as_json)
 
 
 @click.command("queryMsgByUniqueKey")
@@ -204,36 +186,29 @@ def query_by_id(namesrv: str, id: str, topic: str, group: str | None, client: st
 @_group
 @_client
 @json_option
-def query_by_unique_key(
-    namesrv: str, id: str, topic: str, group: str | None, client: str | None, as_json: bool
+@with_admin
+async def query_by_unique_key(
+    admin: Admin, id: str, topic: str, group: str | None, client: str | None, as_json: bool
 ) -> None:
     """The same as queryMsgById, by the id that the producer gave it."""
-    _query(namesrv, id, topic, group, client, as_json)
+    await _query(admin, id, topic, group, client, as_json)
 
 
-def _query(namesrv: str, id: str, topic: str, group: str | None, client: str | None, as_json: bool) -> None:
+async def _query(admin: Admin, id: str, topic: str, group: str | None, client: str | None, as_json: bool) -> None:
     if (group is None) != (client is None):
         raise click.UsageError("to have it consumed again, say by whom: -g GROUP and -d CLIENT")
     if group is not None and client is not None:
-        run_async(partial(_consume, namesrv, id, topic, group, client, as_json))
+        await _consume(admin, id, topic, group, client, as_json)
         return
-
-    async def run() -> None:
-        import trimq
-        from trimq.admin.messages import UNTRACKABLE
-
-        async with trimq.connect(namesrv) as mq:
-            found = await _one(mq, id, topic)
-            tracks = await mq.admin.track(found)
-        if as_json:
-            print_json({**fields(found), "tracks": _plain(tracks)})
-        else:
-            _print(found)
-            echo()
-            _print_tracks(tracks)
-        _require_known([each for each in tracks if each.detail != UNTRACKABLE])
-
-    run_async(run)
+    found = await _one(admin, id, topic)
+    tracks = await admin.track(found)
+    if as_json:
+        print_json({**fields(found), "tracks": _plain(tracks)})
+    else:
+        _print(found)
+        echo()
+        _print_tracks(tracks)
+    _require_known([each for each in tracks if each.detail != UNTRACKABLE])
 
 
 @click.command("queryMsgByKey")
@@ -246,11 +221,12 @@ def _query(namesrv: str, id: str, topic: str, group: str | None, client: str | N
     "-m", "--max", "limit", type=click.IntRange(1, 64), default=64, show_default=True, help="At most so many."
 )
 @json_option
-def query_by_key(
-    namesrv: str, topic: str, key: str, begin: str | None, end: str | None, limit: int, as_json: bool
+@with_admin
+async def query_by_key(
+    admin: Admin, topic: str, key: str, begin: str | None, end: str | None, limit: int, as_json: bool
 ) -> None:
     """Messages with a business key, newest first."""
-    run_async(partial(_find, namesrv, topic, key, _time(begin, "-b"), _time(end, "-e"), limit, as_json))
+    await _find(admin, topic, key, _time(begin, "-b"), _time(end, "-e"), limit, as_json)
 
 
 @click.command("queryMsgByOffset")
@@ -260,25 +236,14 @@ def query_by_key(
 @click.option("-i", "--queue", "number", required=True, type=click.IntRange(0), help="Number of the queue.")
 @click.option("-o", "--offset", required=True, type=click.IntRange(0))
 @json_option
-def query_by_offset(namesrv: str, topic: str, broker: str, number: int, offset: int, as_json: bool) -> None:
+@with_admin
+async def query_by_offset(admin: Admin, topic: str, broker: str, number: int, offset: int, as_json: bool) -> None:
     """The message at one place of a queue."""
-
-    async def run() -> None:
-        import trimq
-
-        async with trimq.connect(namesrv) as mq, mq.pull() as reader:
-            queue = await known_queue(reader, topic, broker, number)
-            first, end = await reader.bounds(queue)
-            found = (await reader.read(queue, offset, max=1, wait=0)).messages if first <= offset < end else ()
-        if not found or found[0].offset != offset:
-            held = f"it holds offsets {first} to {end - 1}" if first < end else "it is empty"
-            raise NoRoute(f"{queue} has no message at {offset}", advice=held)
-        if as_json:
-            print_json(fields(found[0]))
-        else:
-            _print(found[0])
-
-    run_async(run)
+    found = await admin.message_at(trimq.Queue(topic, broker, number), offset)
+    if as_json:
+        print_json(fields(found))
+    else:
+        _print(found)
 
 
 @click.command("sendMessage")
@@ -307,7 +272,6 @@ def send_message(
         raise click.UsageError("one queue is named by both -b BROKER and -i NUMBER")
 
     async def run() -> None:
-        import trimq
         from trimq.cli.send import show_receipts
 
         content = body.encode("utf-8", "surrogateescape")
@@ -316,14 +280,14 @@ def send_message(
             queue = None
             if broker is not None and number is not None:
                 async with mq.pull() as reader:
-                    queue = await known_queue(reader, topic, broker, number)
+                    queue = await known_queue(reader, trimq.Queue(topic, broker, number))
             show_receipts([await producer.send(message, queue=queue)], as_json)
 
     run_async(run)
 
 
-async def _one(mq: trimq.Client, id: str, topic: str) -> trimq.Received:
-    found = await mq.admin.message(id, topic)
+async def _one(admin: Admin, id: str, topic: str) -> trimq.Received:
+    found = await admin.message(id, topic)
     if found is None:
         advice = "it may have expired" if topic else "a unique id needs its topic: -t"
         raise NoRoute(f"no message with the id {id} is known", advice=advice)
@@ -366,16 +330,10 @@ def timer() -> None:
 @click.option("-t", "--topic", help="Only messages of this topic.")
 @click.option("-c", "--count", type=click.IntRange(1, 100_000), default=100, show_default=True, help="At most so many.")
 @json_option
-def timer_list(namesrv: str, topic: str | None, count: int, as_json: bool) -> None:
+@with_admin
+async def timer_list(admin: Admin, topic: str | None, count: int, as_json: bool) -> None:
     """What waits, by due time."""
-    run_async(partial(_list, namesrv, topic, count, as_json))
-
-
-async def _list(namesrv: str, topic: str | None, count: int, as_json: bool) -> None:
-    from trimq.client.client import connect
-
-    async with connect(namesrv) as mq:
-        found = (await mq.admin.timers(topic, limit=count))[:count]
+    found = (await admin.timers(topic, limit=count))[:count]
     if as_json:
         print_json([{**asdict(each), "due": each.due.isoformat(), "sent": each.sent.isoformat()} for each in found])
         return
@@ -393,16 +351,11 @@ async def _list(namesrv: str, topic: str | None, count: int, as_json: bool) -> N
 @click.option("-t", "--topic", required=True)
 @click.option("-i", "--id", "ids", required=True, multiple=True, help="Unique id; may be given several times.")
 @json_option
-def timer_cancel(namesrv: str, topic: str, ids: tuple[str, ...], as_json: bool) -> None:
+@with_admin
+async def timer_cancel(admin: Admin, topic: str, ids: tuple[str, ...], as_json: bool) -> None:
     """Cancel messages by their ids, one result each. Exit status 1 when one of them did not wait any more."""
-    run_async(partial(_cancel, namesrv, topic, tuple(dict.fromkeys(ids)), as_json))
-
-
-async def _cancel(namesrv: str, topic: str, ids: tuple[str, ...], as_json: bool) -> None:
-    from trimq.client.client import connect
-
-    async with connect(namesrv) as mq:
-        done = await mq.admin.cancel_timers(topic, ids)
+    ids = tuple(dict.fromkeys(ids))
+    done = await admin.cancel_timers(topic, ids)
     results = [{"id": wanted, "cancelled": cancelled} for wanted, cancelled in zip(ids, done, strict=True)]
     if as_json:
         print_json(results)
@@ -441,9 +394,10 @@ def schedule_set(
 @namesrv_option
 @click.option("-t", "--topic", help="Only those of this topic.")
 @json_option
-def schedule_list(namesrv: str, topic: str | None, as_json: bool) -> None:
+@with_admin
+async def schedule_list(admin: Admin, topic: str | None, as_json: bool) -> None:
     """All schedules, and when each is due next."""
-    _print_schedules(with_client(namesrv, lambda mq: mq.admin.schedules(topic)), as_json)
+    _print_schedules(await admin.schedules(topic), as_json)
 
 
 @schedule.command("cancel")
@@ -451,9 +405,10 @@ def schedule_list(namesrv: str, topic: str | None, as_json: bool) -> None:
 @click.option("-t", "--topic", required=True)
 @click.option("--name", required=True)
 @json_option
-def schedule_cancel(namesrv: str, topic: str, name: str, as_json: bool) -> None:
+@with_admin
+async def schedule_cancel(admin: Admin, topic: str, name: str, as_json: bool) -> None:
     """End a schedule. Exit status 1 when there is none of this name."""
-    if not with_client(namesrv, lambda mq: mq.admin.cancel_schedule(topic, name)):
+    if not await admin.cancel_schedule(topic, name):
         fail(f"{topic} has no schedule {name}: trimq admin schedule list shows all")
     if as_json:
         print_json({"name": name, "cancelled": True})

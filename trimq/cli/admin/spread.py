@@ -7,10 +7,13 @@ from collections.abc import Mapping, Sequence
 import click
 import trio
 
-from trimq.admin.placement import Drain, Placement, even_shares, not_drained, remove_group
-from trimq.admin.session import open_session
-from trimq.cli.admin.common import cluster_option
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async
+from trimq.admin.api import Admin
+from trimq.admin.placement import Drain, Placement, even_shares, not_drained
+from trimq.cli.admin.common import (
+    cluster_option,
+    with_admin,
+)
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
 from trimq.errors import BadRequest, NoRoute
 from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX
 
@@ -34,30 +37,26 @@ def topic() -> None:
 @cluster_option
 @_yes
 @json_option
-def spread(
-    namesrv: str, name: str, queues: int | None, groups: Sequence[str], cluster: str | None, yes: bool, as_json: bool
+@with_admin
+async def spread(
+    admin: Admin, name: str, queues: int | None, groups: Sequence[str], cluster: str | None, yes: bool, as_json: bool
 ) -> None:
     """Create logical queues, or share them out evenly with the fewest moves."""
-
-    async def run() -> None:
-        async with open_session(namesrv) as session:
-            placement = await Placement.of(session, name)
-            has = len(placement.chains)
-            if not has and queues is None:
-                raise NoRoute(f"there is no topic {name}", advice="create it with --queues N")
-            if queues is not None and queues < has:
-                raise BadRequest(
-                    f"{name} has {has} logical queues, and their number never falls",
-                    advice="-g puts them into fewer groups",
-                )
-            clusters = (await session.cluster(cluster)).clusterAddrTable
-            if not groups and cluster is None and len(clusters) > 1:
-                raise NoRoute(f"there are {len(clusters)} clusters: {', '.join(clusters)}", advice="choose one with -c")
-            chosen = groups or await not_drained(session, clusters[cluster] if cluster else list(placement.leaders))
-            placement.check(chosen)
-            await _carry_out(placement, even_shares(placement.owners, queues or has, chosen), yes, as_json)
-
-    run_async(run)
+    placement = await Placement.of(admin.session, name)
+    has = len(placement.chains)
+    if not has and queues is None:
+        raise NoRoute(f"there is no topic {name}", advice="create it with --queues N")
+    if queues is not None and queues < has:
+        raise BadRequest(
+            f"{name} has {has} logical queues, and their number never falls",
+            advice="-g puts them into fewer groups",
+        )
+    clusters = (await admin.session.cluster(cluster)).clusterAddrTable
+    if not groups and cluster is None and len(clusters) > 1:
+        raise NoRoute(f"there are {len(clusters)} clusters: {', '.join(clusters)}", advice="choose one with -c")
+    chosen = groups or await not_drained(admin.session, clusters[cluster] if cluster else list(placement.leaders))
+    placement.check(chosen)
+    await _carry_out(placement, even_shares(placement.owners, queues or has, chosen), yes, as_json)
 
 
 @topic.command("move")
@@ -67,20 +66,14 @@ def spread(
 @click.option("--to", required=True, metavar="GROUP")
 @_yes
 @json_option
-def move(namesrv: str, name: str, queue: int, to: str, yes: bool, as_json: bool) -> None:
+@with_admin
+async def move(admin: Admin, name: str, queue: int, to: str, yes: bool, as_json: bool) -> None:
     """Move one logical queue to another replica group."""
-
-    async def run() -> None:
-        async with open_session(namesrv) as session:
-            placement = await Placement.of(session, name)
-            placement.check([to])
-            if queue not in placement.chains:
-                raise NoRoute(
-                    f"{name} has no logical queue {queue}", advice=f"trimq admin topic spread -t {name} lists them"
-                )
-            await _carry_out(placement, {**placement.owners, queue: to}, yes, as_json)
-
-    run_async(run)
+    placement = await Placement.of(admin.session, name)
+    placement.check([to])
+    if queue not in placement.chains:
+        raise NoRoute(f"{name} has no logical queue {queue}", advice=f"trimq admin topic spread -t {name} lists them")
+    await _carry_out(placement, {**placement.owners, queue: to}, yes, as_json)
 
 
 async def _carry_out(placement: Placement, wanted: Mapping[int, str], yes: bool, as_json: bool) -> None:
@@ -116,7 +109,8 @@ async def _carry_out(placement: Placement, wanted: Mapping[int, str], yes: bool,
 @click.option("--wait", type=click.FloatRange(0), default=600.0, show_default=True, help="Seconds for the consumers.")
 @_yes
 @json_option
-def drain(namesrv: str, group: str, to: Sequence[str], wait: float, yes: bool, as_json: bool) -> None:
+@with_admin
+async def drain(admin: Admin, group: str, to: Sequence[str], wait: float, yes: bool, as_json: bool) -> None:
     """Empty a replica group, so that it can be stopped for good.
 
     New messages go to the other groups. When every consumer group has read what this one has, the logical queues let
@@ -130,25 +124,21 @@ def drain(namesrv: str, group: str, to: Sequence[str], wait: float, yes: bool, a
             logged_at = trio.current_time()
             echo(f"waiting: {'; '.join(left)}", err=True)
 
-    async def run() -> None:
-        began = trio.current_time()
-        async with open_session(namesrv) as session:
-            work = await Drain.of(session, group, to)
-            catalog: list[str] = []
-            steps = await work.close(preview=not yes, handed_over=catalog.extend)
-            for step in () if as_json else steps + catalog:
-                echo(step)
-            left = await (work.finish(wait, notify) if yes else work.left())
-        if as_json:
-            print_json({"group": group, "steps": steps, "catalog": catalog, "left": left, "drained": yes and not left})
-        elif not yes:
-            echo(*[*(f"left now: {each}" for each in left), "nothing was changed: --yes does it"])
-        elif not left:
-            echo(f"{group} is drained after {trio.current_time() - began:.1f} s: it can be stopped or removed")
-        if yes and left:
-            fail(f"{group} is not drained, keep it running: {'; '.join(left)}")
-
-    run_async(run)
+    began = trio.current_time()
+    work = await Drain.of(admin.session, group, to)
+    catalog: list[str] = []
+    steps = await work.close(preview=not yes, handed_over=catalog.extend)
+    for step in () if as_json else steps + catalog:
+        echo(step)
+    left = await (work.finish(wait, notify) if yes else work.left())
+    if as_json:
+        print_json({"group": group, "steps": steps, "catalog": catalog, "left": left, "drained": yes and not left})
+    elif not yes:
+        echo(*[*(f"left now: {each}" for each in left), "nothing was changed: --yes does it"])
+    elif not left:
+        echo(f"{group} is drained after {trio.current_time() - began:.1f} s: it can be stopped or removed")
+    if yes and left:
+        fail(f"{group} is not drained, keep it running: {'; '.join(left)}")
 
 
 @click.command("remove")
@@ -161,18 +151,14 @@ def drain(namesrv: str, group: str, to: Sequence[str], wait: float, yes: bool, a
 )
 @_yes
 @json_option
-def remove(namesrv: str, group: str, force: bool, yes: bool, as_json: bool) -> None:
+@with_admin
+async def remove(admin: Admin, group: str, force: bool, yes: bool, as_json: bool) -> None:
     """Close a drained replica group, while its processes go on with their other groups.
 
     No file is deleted. If the group has plain topics, the command watches them for 35 s first.
     """
-
-    async def run() -> None:
-        async with open_session(namesrv) as session:
-            stays = await remove_group(session, group, force=force, preview=not yes)
-        if as_json:
-            print_json({"group": group, "replicas": stays, "removed": yes})
-        else:
-            echo(*[*stays, f"{group} is removed" if yes else "nothing was changed: --yes does it"])
-
-    run_async(run)
+    stays = await admin.remove_replica_group(group, force=force, preview=not yes)
+    if as_json:
+        print_json({"group": group, "replicas": stays, "removed": yes})
+    else:
+        echo(*[*stays, f"{group} is removed" if yes else "nothing was changed: --yes does it"])

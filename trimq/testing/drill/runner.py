@@ -20,7 +20,7 @@ import shutil
 import signal
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -29,6 +29,8 @@ import trio
 
 import trimq
 from trimq import Client, Queue
+from trimq.admin.replica_groups import promote_at
+from trimq.admin.session import Session
 from trimq.errors import TrimqError
 from trimq.remoting.client import RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import AnyioNetwork, SystemClock
@@ -52,9 +54,6 @@ from trimq.testing.faulty_broker import InjectedFaults
 from trimq.testing.local_cluster import STATE_FILE, LocalCluster, node_names
 from trimq.testing.namespaces import NamespaceError, enter, open_namespaces
 from trimq.testing.status import wait_ready_blocking
-from trimq.wire.codes import RequestCode, ResponseCode
-from trimq.wire.command import Command
-from trimq.wire.headers.group import PromoteMasterHeader
 
 __all__ = ["PATTERNS", "Blow", "repair", "strike"]
 
@@ -199,13 +198,10 @@ class Drill:
         slaves.sort(key=lambda node: -int(reported[node].get("lastPosition", 0)))
         while True:
             for node in slaves:
-                header = PromoteMasterHeader(group=group, node=node, force=force)
-                command = Command(code=RequestCode.PROMOTE_MASTER, ext=header.to_ext())
-                try:
-                    response = await remoting.invoke(self.cluster.client_address(node, group), command)
-                except TrimqError:
-                    continue
-                if response.code == ResponseCode.SUCCESS:
+                with suppress(TrimqError):
+                    await promote_at(
+                        Session(remoting, ""), self.cluster.client_address(node, group), group, node, force
+                    )
                     return
             await trio.sleep(0.1)
 

@@ -13,20 +13,20 @@ from collections.abc import AsyncIterator, Container, Sequence
 import anyio
 import msgspec
 
-import trimq
-from trimq.backup.cluster import AT_ONCE, invoke, is_trimq, replica_groups_of
-from trimq.client.connection import refusal
-from trimq.client.timing import side_by_side
+from trimq.admin.messages import transactions_at
+from trimq.admin.replica_groups import is_trimq, stats_at
+from trimq.admin.session import if_supported, in_parallel
+from trimq.admin.topics import queue_offsets
+from trimq.client.client import Client
+from trimq.client.model import Queue
+from trimq.client.pull_consumer import PullConsumer
 from trimq.errors import BadInput, NoRoute
 from trimq.message.names import LOGICAL_GROUP, TRANSIT_TOPIC
 from trimq.message.properties import get
 from trimq.message.record import Record, iter_records
 from trimq.wire.body import fastjson
 from trimq.wire.body.base import Body, decode_body
-from trimq.wire.body.route import KVTable
-from trimq.wire.body.stats import TopicStatsTable
 from trimq.wire.body.timers import TimedMessage, TimerList
-from trimq.wire.body.transactions import TransactionList
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 from trimq.wire.headers.pull import ViewMessageHeader
@@ -36,6 +36,7 @@ __all__ = ["LEVELS_TOPIC", "Waiting", "destination"]
 LEVELS_TOPIC = "SCHEDULE_TOPIC_XXXX"
 TRANSIT_S = 10.0
 """So long a group may bring none of its messages in transit home."""
+AT_ONCE = 32
 VIEW_MAX = 256
 VIEW_BYTES = 256 << 10
 """Timed messages, and roughly their bytes, to fetch with one request."""
@@ -55,10 +56,10 @@ class _Timers(Body, frozen=True, kw_only=True):
     timingCount: dict[str, _Timer] = {}
 
 
-def destination(record: Record, broker: str) -> trimq.Queue:
+def destination(record: Record, broker: str) -> Queue:
     """Where a waiting message goes at its time."""
     queue = get(record.properties, b"REAL_QID") or b""
-    return trimq.Queue(_topic(record.properties), broker, int(queue) if queue.isdigit() and len(queue) < 10 else 0)
+    return Queue(_topic(record.properties), broker, int(queue) if queue.isdigit() and len(queue) < 10 else 0)
 
 
 def _topic(properties: bytes) -> str:
@@ -68,8 +69,9 @@ def _topic(properties: bytes) -> str:
 class Waiting:
     """What waits at one broker name. What waits for logical queues is counted by the groups that took it."""
 
-    def __init__(self, mq: trimq.Client, broker: str) -> None:
+    def __init__(self, mq: Client, broker: str) -> None:
         self._mq = mq
+        self._session = mq.admin.session
         self._broker = broker
         self.unread = 0
         """After `read`: timed messages that the broker does not hand out."""
@@ -79,7 +81,7 @@ class Waiting:
         if self._broker == LOGICAL_GROUP:
             return sum([len(await each._in_transit()) for each in await self._groups()])
         levels = sum(map(len, (await self._levels()).values()))
-        if await is_trimq(self._mq, self._broker):
+        if await is_trimq(self._session, self._broker):
             return levels + TimerList.from_json((await self._request(RequestCode.LIST_TIMERS, maxNum="1")).body).waiting
         return levels + sum((await self._rocketmq_timers()).values())
 
@@ -87,14 +89,14 @@ class Waiting:
         """Open transactions of all topics. Apache's brokers count a decided one until their next check."""
         if self._broker == LOGICAL_GROUP:
             return 0
-        ours = await self._try(RequestCode.LIST_TRANSACTIONS)
+        ours = await if_supported(transactions_at(self._session, self._broker))
         if ours is not None:
-            return TransactionList.from_json(ours.body).open
+            return ours.open
         done = await self._try(RequestCode.QUERY_CONSUMER_OFFSET, consumerGroup="CID_RMQ_SYS_TRANS", **HALVES)
         end = await self._request(RequestCode.GET_MAX_OFFSET, **HALVES)
         return max(0, int(end.ext["offset"]) - (int(done.ext["offset"]) if done else 0))
 
-    async def read(self, reader: trimq.PullConsumer, topics: Container[str]) -> AsyncIterator[bytes]:
+    async def read(self, reader: PullConsumer, topics: Container[str]) -> AsyncIterator[bytes]:
         """The record of each message for these topics that waits now, and still does when this ends; some more."""
         if self._broker == LOGICAL_GROUP:
             for group in await self._groups():
@@ -104,7 +106,7 @@ class Waiting:
                 await group._arrived()
             return
         for number, offsets in (await self._levels()).items():
-            queue, at = trimq.Queue(LEVELS_TOPIC, self._broker, number), offsets.start
+            queue, at = Queue(LEVELS_TOPIC, self._broker, number), offsets.start
             while at < offsets.stop:
                 got = await reader.read_stored(queue, at, max=min(offsets.stop - at, 4096), wait=0)
                 if got.next_offset <= at:
@@ -113,7 +115,7 @@ class Waiting:
                 for head in iter_records(got.body):
                     if _topic(head.properties) in topics:
                         yield got.body[head.at : head.at + head.size]
-        if not await is_trimq(self._mq, self._broker):
+        if not await is_trimq(self._session, self._broker):
             self.unread = sum(count for topic, count in (await self._rocketmq_timers()).items() if topic in topics)
             return
         positions = [each.position for each in await self._timers() if each.topic in topics]
@@ -124,25 +126,20 @@ class Waiting:
             end = min(len(known), at + AT_ONCE * per_request)
             chunks = [known[first : min(end, first + per_request)] for first in range(at, end, per_request)]
             largest = 1
-            for records in await side_by_side(self._records, chunks, most=AT_ONCE):
+            for records in await in_parallel(chunks, self._records):
                 for record in records:
                     largest = max(largest, len(record))
                     yield record
             at, per_request = end, max(1, min(VIEW_MAX, VIEW_BYTES // largest, 8 * per_request))
 
     async def _groups(self) -> list[Waiting]:
-        return [Waiting(self._mq, name) for name in await replica_groups_of(self._mq, self._broker)]
+        return [Waiting(self._mq, group.name) for group in (await self._mq.admin.cluster()).groups]
 
     async def _in_transit(self) -> range:
         """Offsets of the messages that have waited here, and are on their way to another group."""
-        command = Command(code=RequestCode.GET_TOPIC_STATS_INFO, ext={"topic": TRANSIT_TOPIC})
-        response = await self._mq.instance.call(self._broker, command)
-        if response.code == ResponseCode.TOPIC_NOT_EXIST:
-            return range(0)
-        if response.code != ResponseCode.SUCCESS:
-            raise refusal(response, self._broker)
-        (row,) = TopicStatsTable.from_json(response.body).offsetTable.values()
-        return range(row.minOffset, row.maxOffset)
+        for row in (await queue_offsets(self._session, TRANSIT_TOPIC, self._broker) or {}).values():
+            return range(row.minOffset, row.maxOffset)
+        return range(0)
 
     async def _arrived(self) -> None:
         """Wait until what is in transit now is in its queues."""
@@ -187,8 +184,8 @@ class Waiting:
 
     async def _levels(self) -> dict[int, range]:
         """Queue of each delay level → the offsets that are not delivered."""
-        if await is_trimq(self._mq, self._broker):
-            figures = KVTable.from_json((await self._request(RequestCode.GET_BROKER_RUNTIME_INFO)).body).table
+        if await is_trimq(self._session, self._broker):
+            figures = await stats_at(self._session, self._broker)
             delivered = {
                 int(key.rpartition("_")[2]): int(value.partition(",")[0])
                 for key, value in figures.items()
@@ -197,12 +194,9 @@ class Waiting:
         else:
             table = fastjson.parse((await self._request(RequestCode.GET_ALL_DELAY_OFFSET)).body)
             delivered = msgspec.convert(table, _Delivered, strict=False).offsetTable
-        stats = TopicStatsTable.from_json(
-            (await self._request(RequestCode.GET_TOPIC_STATS_INFO, topic=LEVELS_TOPIC)).body
-        )
         return {
             mq.queueId: range(max(at.minOffset, delivered.get(mq.queueId + 1, 0)), at.maxOffset)
-            for mq, at in stats.offsetTable.items()
+            for mq, at in (await queue_offsets(self._session, LEVELS_TOPIC, self._broker) or {}).items()
         }
 
     async def _rocketmq_timers(self) -> dict[str, int]:
@@ -212,7 +206,7 @@ class Waiting:
         return {topic: max(0, each.count) for topic, each in timers.items()}
 
     async def _request(self, code: RequestCode, **ext: str) -> Command:
-        return await invoke(self._mq.instance, self._broker, Command(code=code, ext=ext))
+        return await self._session.request(self._broker, code, ext)
 
     async def _try(self, code: RequestCode, **ext: str) -> Command | None:
         response = await self._mq.instance.call(self._broker, Command(code=code, ext=ext))
