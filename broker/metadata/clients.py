@@ -281,10 +281,16 @@ class ConsumerGroup:
         return dict(sorted(merged.items()))
 
     def conflicts(self) -> dict[str, tuple[str, ...]]:
-        """Topic → the different things that members want of it (only topics where they differ)."""
+        """Topic → the different things that members want of it (only topics where they differ).
+
+        Members that pop may read different topics, since they own no queues.
+        """
         if (newest := self.newest) is None or all(each.wanted() == newest.wanted() for each in self.members.values()):
             return {}
-        return differences({member.client_id: member.wanted() for member in self.members.values()})
+        found = differences({member.client_id: member.wanted() for member in self.members.values()})
+        if self.has_push_members or any(each.consume_type == "CONSUME_ACTIVELY" for each in self.members.values()):
+            return found
+        return {topic: texts for topic, texts in found.items() if sum(text != NOT_SUBSCRIBED for text in texts) > 1}
 
     def odd(self, newcomer: Consumer) -> dict[str, tuple[str, ...]]:
         """Where a member, or a client that wants to be one, differs from the others."""

@@ -47,6 +47,16 @@ async def test_different_subscriptions_are_said_once_counted_and_shown(
 
 
 @pytest.mark.trio
+async def test_members_that_pop_may_read_different_topics(autojump_clock: MockClock) -> None:
+    async with open_local() as (replica, user, world), open_user(world, replica.address) as other:
+        await user.heartbeat("c1", "g", {"T": "*"})
+        await other.heartbeat("c2", "g", {"U": "*"})
+        assert replica.parts.members.conflicts == {}
+        await other.heartbeat("c2", "g", {"T": "A", "U": "*"}, version=2)
+        assert replica.parts.members.conflicts == {"g": {"T": ("*", "A")}}
+
+
+@pytest.mark.trio
 async def test_a_client_id_used_twice_is_said_once_and_shown(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
