@@ -67,6 +67,7 @@ _LIBRARY = "library, 1 KiB, 256 in flight"
 _POP, _SUBSCRIBE = "mq.pop, 64 handlers", "mq.subscribe, 64 handlers"
 _SEND, _CONNECTIONS = "mq.send, 64 asyncio tasks", "1 KiB, 200 connections, one in flight each"
 _RECEIVE = "Java gRPC, receive and acknowledge"
+_CELERY = "Celery's empty tasks a second with acks_late"
 _JAVA = {
     "Java, 64 threads": 1.6,
     "Java, 64 threads and a push consumer": 1.6,
@@ -91,6 +92,9 @@ GOALS: Sequence[Goal] = (
     ),
     Goal(_RECEIVE, "RocketMQ, gRPC", 2, 3, ours="trimq, gRPC"),
     Goal(_RECEIVE, "RocketMQ, gRPC", figure="nodes_cpu_ms", ours="trimq, gRPC"),
+    Goal(_CELERY, "RabbitMQ", 1, 1.5),
+    Goal(_CELERY, "RabbitMQ", figure="client_cpu_ms"),
+    Goal(_CELERY, "RabbitMQ", figure="nodes_cpu_ms"),
     Goal(_CONNECTIONS, "NATS, synced", 1.5, 2),
     Goal(_CONNECTIONS, "NATS, synced", figure="nodes_cpu_ms"),
     Goal(_W256, "NATS, synced", 3, 5),

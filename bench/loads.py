@@ -14,7 +14,7 @@ from pathlib import Path
 
 import psutil
 
-from bench import consume, java_client
+from bench import celery_tasks, consume, java_client
 from bench.peers.base import NotToBeHad, Open, Peer, fill_backlog
 from bench.thin import Refused, drive, drive_connections
 from trimq.errors import TrimqError
@@ -61,6 +61,7 @@ LOADS: Mapping[str, Load] = {
     "Java, 64 threads, timer messages": Load(kind="java", window=64, variant="timer"),
     "Java, 64 threads, transactions": Load(kind="java", window=64, variant="transaction"),
     "Java gRPC, receive and acknowledge": Load(kind="receive", window=8),
+    "Celery's empty tasks a second with acks_late": Load(kind="celery"),
     "1 KiB, 200 connections, one in flight each": Load(kind="connections", window=200),
     "1 KiB, 256 in flight": Load(),
     "100 B, 256 in flight": Load(body_bytes=100),
@@ -100,6 +101,12 @@ def take(peer: Peer, load: Load, seconds: float) -> Figure:
         arguments = _library_arguments(peer, load, seconds)
         before = _cpu_s(peer)
         found = _run_client(arguments, seconds)
+        spent = _cpu_s(peer)
+    elif load.kind == "celery":
+        if peer.celery is None:
+            peer.celery = peer.clients.enter_context(celery_tasks.open_worker(peer.celery_url()))
+        before = _cpu_s(peer)
+        found = {"p50_ms": 0.0, "p99_ms": 0.0} | _run_client([*peer.celery, seconds], seconds)
         spent = _cpu_s(peer)
     elif load.kind == "java":
         namesrv = peer.namesrv(load.topic)

@@ -12,7 +12,7 @@ set -eu
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup-venv.sh
 setup_venv dev
-.venv/bin/python -c 'import psutil, nats, confluent_kafka' 2>/dev/null ||
+.venv/bin/python -c 'import psutil, nats, confluent_kafka, celery' 2>/dev/null ||
   .venv/bin/python -m pip install -qq --disable-pip-version-check --editable '.[bench]' ||
   echo "Not every broker's client could be installed; what is missing is left out and named." >&2
 case " $* " in

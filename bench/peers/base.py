@@ -45,6 +45,8 @@ class Peer(ABC):
     """Its Java client, from the first load that needs one."""
     unconsumed = 0
     """Messages that the last `receive` run left in the backlog."""
+    celery: Sequence[object] | None = None
+    """How to send to its Celery worker, from the first load that needs one."""
 
     @cached_property
     def clients(self) -> ExitStack:
@@ -66,6 +68,10 @@ class Peer(ABC):
     def library(self) -> Sequence[str]:
         """The arguments of `bench.library`: client and address."""
         raise NotToBeHad("not measured with its library")
+
+    def celery_url(self) -> str:
+        """Celery's `broker_url`."""
+        raise NotToBeHad("not measured with Celery")
 
     def namesrv(self, topic: str) -> str:
         """The name server's address, for Apache's clients. The topic exists by then, with `QUEUES` queues."""

@@ -226,6 +226,9 @@ class RabbitMQ(Peer):
             node: next(each.pid for each in _below(pids[node]) if each.name().startswith("beam")) for node in _NODES
         }
 
+    def celery_url(self) -> str:
+        return f"amqp://127.0.0.1:{self._ports[0]}"
+
     def sends(self, body_bytes: int, *, batch: int = 1) -> tuple[Address, Dialect]:
         assert batch == 1, "RabbitMQ has no batches"
         return self._address, _Publishes(body_bytes)

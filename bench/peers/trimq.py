@@ -81,6 +81,10 @@ class Trimq(Peer):
         self.leader()
         return ["trimq", self.cluster.namesrv_address]
 
+    def celery_url(self) -> str:
+        self.leader()
+        return f"trimq://{self.cluster.namesrv_address}"
+
     def namesrv(self, topic: str) -> str:
         self.leader()
         if topic not in self._topics:
