@@ -16,11 +16,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 from celery.worker import state
 from kombu import Connection, Consumer, Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import ChannelError, OperationalError
 
+import trimq
 from broker.config import BrokerConfig, TlsMode
 from namesrv.config import NamesrvConfig
 from tests.celery_transport.support import WITHIN_S, make_app, until
@@ -29,6 +31,8 @@ from trimq import Start, blocking
 from trimq.errors import BadRequest
 from trimq.standalone import BrokerThread
 from trimq.testing.cluster import ClusterThread
+from trimq.wire.codes import RequestCode
+from trimq.wire.command import Command
 
 
 class Reader:
@@ -113,6 +117,19 @@ def test_the_prefetch_limit_covers_all_queues_and_leaves_the_rest_to_others(url:
         busy.assert_idle()
         with reading(url, "a", "b") as other:
             assert [each.delivery_info["redelivered"] for each in other.take(2)] == [False, False]
+
+
+def test_workers_of_different_queues_are_members_without_a_conflict(url: str, vhost: str, broker: BrokerThread) -> None:
+    async def members() -> tuple[int, str]:
+        async with trimq.connect(broker.namesrv) as mq:
+            request = Command(code=RequestCode.GET_CONSUMER_CONNECTION_LIST, ext={"consumerGroup": f"{vhost}|celery"})
+            await mq.admin.cluster()
+            response = await mq.instance.call("solo", request)
+            return bytes(response.body).count(b'"clientId"'), response.remark or ""
+
+    with reading(url, "a"), reading(url, "b", tls=False):  # other settings: a second client
+        until(lambda: trio.run(members)[0] == 2)
+        assert trio.run(members) == (2, "")
 
 
 def test_a_cancelled_consumer_takes_nothing(url: str) -> None:
@@ -352,6 +369,7 @@ def test_rpc_results_share_one_topic_and_leave_no_lag(url: str, vhost: str, clie
         (Queue("q", queue_arguments={"x-dead-letter-exchange": "d"}), "x-dead-letter-exchange"),
         (Queue("q", Exchange("h", "headers")), "headers exchanges"),
         (Queue("q", Exchange("f", "fanout")), "durable queue"),
+        (Queue("q", Exchange("celeryev", "topic")), "durable queue"),
         (Queue("q", consumer_arguments={"x-priority": 1}), "consumer arguments"),
     ],
 )

@@ -45,3 +45,8 @@ def forward(word):
 @signals.task_revoked.connect
 def revoked(request, **_):
     note(f"revoked:{request.id}")
+
+
+@app.task(name="punctual")
+def punctual(word, due):
+    note(word if time.time() >= due else "early")

@@ -221,7 +221,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         session, timeout = self._session, options.get("timeout") or options.get("confirm_timeout")
         try:
             for send in self._route(session, message, exchange or "", routing_key or ""):
-                session.runtime.call(_within, timeout, send)
+                session.runtime.call(partial(_within, timeout, send) if timeout else send)
         except Denied:
             is_event = self._kind(exchange) == "topic" and "hostname" in message["headers"]
             if not worker.is_running() or not (is_event or command.get("method") == "hello"):
@@ -443,7 +443,7 @@ def _control_command(message: Envelope) -> Mapping[str, Any]:
     return command if isinstance(command, Mapping) else {}
 
 
-async def _within(timeout: float | None, send: Callable[[], Awaitable[None]]) -> None:
+async def _within(timeout: float, send: Callable[[], Awaitable[None]]) -> None:
     with anyio.move_on_after(timeout):
         return await send()
     raise SendUnknown(f"the send did not finish within {timeout} s", advice="it may have been stored")

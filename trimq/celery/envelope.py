@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from base64 import b64decode
+from contextlib import suppress
 from datetime import UTC, datetime
 from numbers import Number
 from typing import Any, TypeAlias
 
+import msgspec
 from kombu.utils.json import dumps, loads
 
 from trimq.celery.names import legacy_topic
@@ -25,10 +27,18 @@ def pack(envelope: Envelope) -> bytes:
     return text.encode()
 
 
+def _loads(body: bytes) -> Any:
+    """kombu's decoder is slow. It is needed only for its tagged types, and for what is not strictly JSON."""
+    if b'"__type__"' not in body:
+        with suppress(ValueError):
+            return msgspec.json.decode(body)
+    return loads(body)
+
+
 def unpack(body: bytes) -> Envelope:
     """Raises `BadInput` for anything of which kombu could not make a message."""
     try:
-        envelope: Envelope = loads(body)
+        envelope: Envelope = _loads(body)
         properties = envelope["properties"]
         envelope["headers"] = envelope.get("headers") or {}
         if not isinstance(envelope["headers"], dict) or not isinstance(properties["delivery_info"], dict):

@@ -34,6 +34,8 @@ log = library_log(__name__)
 
 T = TypeVar("T")
 
+ACK_DELAY_S = 0.02
+"""Acknowledgements gather for this long, since each request is a commit. Their places are free meanwhile."""
 CLOSE_S = 10.0
 """How long closing waits for the broker. What is left then is redelivered when its lease ends."""
 
@@ -99,6 +101,7 @@ class Leases:
         self._news = anyio.Event()
         self._progress = anyio.Event()
         self._scope = anyio.CancelScope()
+        self._acks: dict[str, list[Lease]] = {}
         self._pipelines: dict[str, AckPipeline] = {}
         session.runtime.spawn(self._run)
 
@@ -178,26 +181,32 @@ class Leases:
                 while True:
                     self._news, self._signalled = anyio.Event(), False
                     while self._outcomes:
-                        await self._begin(*self._outcomes.popleft())
+                        self._begin(*self._outcomes.popleft())
                     await self._news.wait()
 
-    async def _begin(self, lease: Lease, outcome: Outcome, reason: str) -> None:
+    def _begin(self, lease: Lease, outcome: Outcome, reason: str) -> None:
         if lease.settled:
             return
         lease.settled = True
         if lease.on_settled is not None:
             lease.on_settled()
         if outcome is Outcome.ACK and lease.renewal is None:
-            await self._ack(lease)
+            self._ack(lease)
         else:
             self._tasks.start_soon(self._finish, lease, outcome, reason)
 
-    async def _ack(self, lease: Lease) -> None:
-        group = lease.replica_group
+    def _ack(self, lease: Lease) -> None:
+        if lease.replica_group not in self._acks:
+            self._tasks.start_soon(self._send_acks, lease.replica_group)
+        self._acks.setdefault(lease.replica_group, []).append(lease)
+
+    async def _send_acks(self, group: str) -> None:
+        await anyio.sleep(ACK_DELAY_S)
         if group not in self._pipelines:
             batcher = AckBatcher(self._instance, group, self._group)
             self._pipelines[group] = AckPipeline(batcher, self._tasks, self._instance.default_timeout)
-        await self._pipelines[group].add(lease)
+        for lease in self._acks.pop(group):
+            await self._pipelines[group].add(lease)
 
     async def _finish(self, lease: Lease, outcome: Outcome, reason: str) -> None:
         if lease.renewal is not None:
@@ -207,7 +216,7 @@ class Leases:
         else:
             done = outcome is Outcome.ACK or await self._requeue_by_priority(lease)
         if done:
-            await self._ack(lease)
+            self._ack(lease)
             return
         if outcome is Outcome.RELEASE:
             await self.persist(partial(self._hide, lease, 0, release=True))

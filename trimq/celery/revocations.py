@@ -31,7 +31,7 @@ from trimq.client.timing import side_by_side
 __all__ = ["Revocations", "revoked_by"]
 
 APPLIES_MS = 3 * 3_600_000
-"""As in Celery, a revocation also applies to tasks that are sent up to so much later. Then the id may be reused."""
+"""As in Celery, a revoked id also covers a task that is sent up to so much later. Then the id may be reused."""
 LEAD = timedelta(minutes=1)
 """How long before a timer its revocation appears."""
 KEYS_PER_RECORD = 10_000
@@ -143,6 +143,9 @@ class Revocations:
         if not self._logs or (id := task_id(task)) is None:
             return False
         stamps = task["headers"].get("stamps")
-        keys = [task_key(id), *(_stamp_keys(stamps) if isinstance(stamps, dict) else ())]
-        found = (log.revoked[key][0] for log in self._logs.values() for key in keys if key in log.revoked)
-        return any(sent_ms <= at_ms + APPLIES_MS for at_ms in found)
+        keys = {task_key(id): APPLIES_MS} | dict.fromkeys(_stamp_keys(stamps) if isinstance(stamps, dict) else (), 0)
+        return any(
+            key in log.revoked and sent_ms <= log.revoked[key][0] + later_ms
+            for log in self._logs.values()
+            for key, later_ms in keys.items()
+        )

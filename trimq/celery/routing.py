@@ -72,9 +72,9 @@ def feed_binding(names: Names, kind: str, exchange: str, key: str, queue: str, t
     """What a queue reads if this binding makes it a feed. Raises `BadRequest`."""
     if is_reply_exchange(exchange):
         return reply_binding(names, exchange, key)
-    if kind == "fanout" and not temporary:
+    if (kind == "fanout" or exchange == "celeryev") and not temporary:
         raise BadRequest(
-            f"queue {queue!r}: trimq does not keep a fanout exchange's messages for a durable queue",
+            f"queue {queue!r}: trimq does not keep broadcasts or events for a durable queue",
             advice="use kombu.common.Broadcast, or auto_delete=True",
         )
     if kind == "fanout":

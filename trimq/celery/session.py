@@ -109,15 +109,14 @@ class Session:
         """Store a message of a task queue; in a timer if it has an eta. `first_sent_ms`: if it is stored again."""
         if priority := priority_of(envelope):
             await self.topics.prioritise(topic, levels)
-        else:
-            await self.topics.ensure(topic)
+        ranked = priority > 0 or await self.topics.may_have_priorities(topic)
         id, eta, now = task_id(envelope), eta_of(envelope), self.now()
         wait = timedelta(0) if eta is None else max(eta - now, timedelta(0))
         message = Message(
             topic=topic,
             body=pack(envelope),
             keys=() if id is None else [task_key(id)],
-            priority=min(priority, 255),
+            priority=min(priority, 255) if ranked else None,
             ttl=None if ttl is None else ttl + wait,
             flag=FLAG,
         )

@@ -194,7 +194,7 @@ class TaskQueue:
                     after_miss.reset()
                 elif not backlog:  # all idle workers are notified: those that keep losing the race ask less often
                     await anyio.sleep(after_miss.next_s())
-                backlog = len(found) == count
+                backlog = len(found) >= min(count, 2)
                 after_error.reset()
                 refusals.reset()
             except TrimqError as error:

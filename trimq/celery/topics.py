@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from math import inf
+
+import anyio
+
 from trimq.client.client import Client
 from trimq.client.connection import refusal
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import DEFAULT_TOPIC, Route
-from trimq.errors import Denied, NoRoute
+from trimq.errors import Denied, NoRoute, TrimqError
 from trimq.wire.body.topic_config import TopicConfig
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
 
 __all__ = ["Topics"]
+
+RECHECK_S = 30.0
 
 
 class Topics:
@@ -20,6 +27,8 @@ class Topics:
         self._instance = mq.instance
         self._prioritised: dict[str, Route] = {}
         """The route with which each topic was last seen to have priorities."""
+        self._plain: dict[str, tuple[Route, float, bool]] = {}
+        """For topics with several queues: the route and time of the last check, and whether it found no priorities."""
 
     async def find(self, topic: str) -> Route | None:
         routes = self._instance.routes
@@ -47,6 +56,19 @@ class Topics:
         await routes.complete(topic, {group.name for group in route.groups})
         return routes.known(topic) or route
 
+    async def may_have_priorities(self, topic: str) -> bool:
+        """If so, every message needs a priority. Otherwise it should have none, so that it can be sent in a batch."""
+        route = await self.ensure(topic)
+        if all(group.write_queues <= 1 for group in route.groups):
+            return False
+        seen, at, plain = self._plain.get(topic, (route, -inf, False))
+        if not seen.has_queues_of(route) or anyio.current_time() - at > RECHECK_S:
+            self._plain[topic] = route, anyio.current_time(), (plain := False)
+            with anyio.move_on_after(1), suppress(TrimqError):
+                plain = not any([await self._has_priorities(topic, group.name) for group in route.groups])
+                self._plain[topic] = route, anyio.current_time(), plain
+        return not plain
+
     async def prioritise(self, topic: str, levels: int) -> None:
         """Make it a priority topic with at least so many levels, unless it is one. Raises `Denied`."""
         route = await self.ensure(topic)
@@ -64,6 +86,7 @@ class Topics:
                     advice=f"trimq admin updateTopic -t '{topic}' -r {queues} -w {queues} -a +message.type=PRIORITY",
                 ) from error
         self._prioritised[topic] = route
+        self._plain.pop(topic, None)
 
     async def _has_priorities(self, topic: str, group: str) -> bool:
         response = await self._instance.call(group, Command(code=RequestCode.GET_TOPIC_CONFIG, ext={"topic": topic}))
