@@ -35,7 +35,7 @@ from typing import Final
 
 import trio
 
-from broker.accounts import SUB, TOPIC
+from broker.accounts import PUB, SUB, TOPIC
 from broker.auth.rights import READ, SEND
 from broker.features.delay import IDLE_S, DeliveryLoop
 from broker.features.delay_routing import (
@@ -599,11 +599,12 @@ class TimerProcessor(Feature):
         header = ListTimersHeader.from_ext(request.ext)
         await self._replicator.barrier()
         if header.key:
-            keyed = [
-                each
-                for each in await self._with_key(header.key)
-                if self._access.sees(request, TOPIC, each.topic, (SUB,))
-            ]
+            keyed: list[TimedMessage] = []
+            for each in await self._with_key(header.key):
+                if self._access.sees(request, TOPIC, each.topic, (SUB,)):
+                    keyed.append(each)
+                elif self._access.sees(request, TOPIC, each.topic, (PUB,)):  # a sender learns only when it is due
+                    keyed.append(TimedMessage(topic=each.topic, queueId=each.queueId, dueMs=each.dueMs))
             return request.success(ListTimersResponse().to_ext(), body=TimerList(messages=keyed).to_json())
         info = self._state.topics.get(TIMER_TOPIC.encode())
         waiting = self._timer.waiting()

@@ -77,8 +77,9 @@ def test_a_killed_workers_task_runs_again_and_a_revoked_one_never(url: str, tmp_
 
 def test_accounts_need_no_admin_and_a_worker_runs_with_the_rights_of_the_first_release(tmp_path: Path) -> None:
     with BrokerThread(None, BrokerConfig(first_account=Credentials("root", "secret-of-root"))) as broker:
-        for name, pattern in (("old", "celery"), ("shop", "shop|*")):
-            rights = ["--send", pattern, "--read", pattern, "--use", pattern, "--secret", "a-secret"]
+        accounts = (("old", "celery", "celery"), ("shop", "shop|*", "shop|*"), ("web", "shop|*", "shop|celery|*"))
+        for name, send, read in accounts:
+            rights = ["--send", send, "--read", read, "--use", read, "--secret", "a-secret"]
             command = [sys.executable, "-m", "trimq.cli", "account", "add", name, *rights, "-n", broker.namesrv]
             subprocess.run(command, env={"TRIMQ_USER": "root", "TRIMQ_SECRET": "secret-of-root"}, cwd=ROOT, check=True)
         url = f"trimq://old:a-secret@{broker.namesrv}"
@@ -96,3 +97,7 @@ def test_accounts_need_no_admin_and_a_worker_runs_with_the_rights_of_the_first_r
             app.control.revoke("timed")
             app.send_task("note", ["never"], countdown=0.1, task_id="timed")
             until(lambda: "revoked:timed" in notes(tmp_path))
+        with make_app(f"trimq://web:a-secret@{broker.namesrv}/shop") as app:  # it may not read the queue
+            app.send_task("note", ["never"], countdown=30 * 86_400).revoke()
+        with blocking.connect(broker.namesrv, user="root", secret="secret-of-root") as admin:
+            assert len(admin.admin.timers("shop|celery|revoked")) == 1

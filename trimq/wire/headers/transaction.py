@@ -60,7 +60,7 @@ class ListTimersHeader(Header, frozen=True, kw_only=True):
     after: str = ""
     """`next` of the answer before; empty: from the beginning."""
     key: str = ""
-    """Only messages with this key or unique id, in one page: those of every topic that the account may see."""
+    """Only messages with this key or unique id, in one page: of any topic. Senders get only their due times."""
     bname: str = ""
 
 
