@@ -111,7 +111,12 @@ class Drill:
                 await stack.enter_async_context(trimq.connect(address, default_timeout=SEND_DEADLINE_S))
                 for _ in range(CONSUMERS)
             ]
-            queues = await warm_up(clients[0], self.topic, self.cluster.groups, QUEUES_PER_GROUP)
+            queues: list[Queue] = []
+            with trio.move_on_after(_ROUND_DEADLINE_S):
+                queues = await warm_up(clients[0], self.topic, self.cluster.groups, QUEUES_PER_GROUP)
+            if not queues:
+                invalid = f"not every replica group served the drill's topic within {_ROUND_DEADLINE_S:.0f} s"
+                return DrillResult(rounds=self.rounds, rounds_hit=hit, invalid=invalid)
             senders = await self._open_senders(stack, clients[0], queues)
             stop = trio.Event()
             async with trio.open_nursery() as readers:
