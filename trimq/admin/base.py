@@ -7,7 +7,7 @@ from typing import TypeVar
 
 from trimq.admin.session import Session, leaders, optional
 from trimq.client.connection import Instance, refusal
-from trimq.errors import BadRequest, Denied, NoRoute, group_is_down
+from trimq.errors import BadRequest, BrokerError, Denied, NoRoute, group_is_down
 from trimq.wire.body.route import ClusterInfo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
@@ -16,6 +16,14 @@ from trimq.wire.paging import all_pages, starts_paging
 __all__ = ["AdminBase", "ClientSession"]
 
 T = TypeVar("T")
+
+
+class _InvalidParameter(BrokerError, BadRequest):
+    """A broker has refused an argument. Callers catch it as either class."""
+
+    def __init__(self, code: int, remark: str, *, address: str) -> None:
+        super().__init__(code, remark, address=address)
+        self.message = remark
 
 
 class ClientSession(Session):
@@ -43,7 +51,7 @@ class ClientSession(Session):
         if response.code in ok:
             return response
         if response.code == ResponseCode.INVALID_PARAMETER:
-            raise BadRequest(response.remark)
+            raise _InvalidParameter(response.code, response.remark, address=group)
         raise refusal(response, group)
 
     async def request_namesrv(

@@ -148,7 +148,9 @@ def _properties(message: Message, postponed: bool) -> str:
     if message.tag:
         _plain("tag", message.tag)
         if "|" in message.tag:
-            raise BadRequest(f"the tag {message.tag!r} contains '|', which separates tags in filters")
+            raise BadRequest(
+                f"the tag {message.tag!r} contains '|', which separates tags in filters", advice="remove it"
+            )
         text += f"\x02TAGS\x01{message.tag}"
     if message.keys:
         text += f"\x02KEYS\x01{_keys(message.keys)}"
@@ -163,7 +165,9 @@ def _properties(message: Message, postponed: bool) -> str:
         if name in RESERVED:
             raise BadRequest(f"the property name {name!r} is reserved", advice="use the fields of Message")
         if not name or not value:
-            raise BadRequest(f"property {name!r}={value!r}: RocketMQ drops empty names and values")
+            raise BadRequest(
+                f"property {name!r}={value!r}: RocketMQ drops empty names and values", advice="leave it out"
+            )
         _plain("property", name)
         _plain("property", value)
         text += f"\x02{name}\x01{value}"
@@ -186,7 +190,7 @@ def _checked(text: str) -> str:
             advice="a file name, for example, may hold such bytes: os.fsencode gives them for the body",
         ) from None
     if size > MAX_BYTES:
-        raise BadRequest(f"properties, tag and keys need more than {MAX_BYTES} bytes")
+        raise BadRequest(f"properties, tag and keys need more than {MAX_BYTES} bytes", advice="move data into the body")
     return text
 
 
@@ -196,13 +200,18 @@ def _keys(keys: Sequence[str]) -> str:
     for key in keys:
         _plain("key", key)
         if not key or " " in key:
-            raise BadRequest(f"the key {key!r} is empty or has a space in it: keys are stored separated by spaces")
+            raise BadRequest(
+                f"the key {key!r} is empty or has a space in it: keys are stored separated by spaces",
+                advice="pass each word as a key",
+            )
     return " ".join(keys)
 
 
 def _plain(what: str, text: str) -> None:
     if "\x01" in text or "\x02" in text:
-        raise BadRequest(f"the {what} {text!r} contains a character 1 or 2, which separate properties")
+        raise BadRequest(
+            f"the {what} {text!r} contains a character 1 or 2, which separate properties", advice="escape it"
+        )
 
 
 def is_postponed(message: Message) -> bool:
@@ -225,10 +234,12 @@ def _priority(message: Message) -> str:
 
 def _timing(message: Message) -> str:
     if (message.delay is not None) + (message.at is not None) + (message.delay_level is not None) > 1:
-        raise BadRequest("a message has either a delay, a time, or a delay level")
+        raise BadRequest("a message has either a delay, a time, or a delay level", advice="give only one")
     if message.delay_level is not None:
         if message.delay_level < 0:
-            raise BadRequest(f"delay_level={message.delay_level}: levels begin at 1")
+            raise BadRequest(
+                f"delay_level={message.delay_level}: levels begin at 1", advice="leave it out for no delay"
+            )
         return f"\x02DELAY\x01{message.delay_level}" if message.delay_level else ""
     if message.at is not None:
         return f"\x02TIMER_DELIVER_MS\x01{to_ms(message.at)}"
