@@ -107,6 +107,7 @@ class BrokerError(TrimqError):
 class NoRoute(TrimqError):
     """There is no way to a broker for this topic; the message names the link that is missing."""
 
+    default_advice = "trimq doctor checks the cluster"
     retriable = True
     refresh_route = True
 

@@ -386,7 +386,7 @@ class DeadLetters:
         wanted = dict.fromkeys(ids)
         found = {letter.id: letter async for letter in self.read() if letter.id in wanted}
         if missing := [each for each in wanted if each not in found]:
-            raise NoRoute(f"{self.group} has no dead letter with the id {', '.join(missing)}")
+            raise NoRoute(f"{self.group} has no dead letter with the id {', '.join(missing)}", advice="")
         return [found[each] for each in wanted]
 
     async def at(self, queue: Queue, offset: int) -> Buried | None:

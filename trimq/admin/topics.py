@@ -387,7 +387,7 @@ class TopicAdmin(AdminBase):
             config = (await topic_table(self.session, target)).topicConfigTable.get(name)
             if config is None:
                 await queue_offsets(self.session, name, target)  # raises the refusal, if the topic is merely hidden
-                raise NoRoute(f"{target} has no topic {name}")
+                raise NoRoute(f"{target} has no topic {name}", advice="")
             changes: dict[str, tuple[object, object]] = {}
             if queues is not None:
                 changes["queues"] = config.writeQueueNums, _checked_queues(queues)
