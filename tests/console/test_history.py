@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 import trio
 
@@ -9,7 +11,7 @@ from tests.cli.site import NO_LOGIN, open_site
 from trimq import Start
 from trimq.console import history
 from trimq.console.history import History, Point, Sample
-from trimq.console.traffic import CLUSTER, Traffic
+from trimq.console.traffic import CLUSTER, Traffic, _tenths_per_second
 
 BUSY, IDLE = ("topic", "busy"), ("topic", "idle")
 
@@ -43,6 +45,11 @@ def test_series_beyond_the_limit_are_reported_missing_until_others_expire(monkey
     for now in range(1_000, 110_000, 1_000):
         recorded.record(now, {keys[2]: Sample(1_000, 0, 0)})
     assert recorded.points(keys[2], now, 3_600)[-1] == Point(now, 1, 0, 0)
+
+
+def test_rounded_rates_add_up_to_their_total():
+    tenths = _tenths_per_second(Counter({"a": 173, "b": 86, **dict.fromkeys(range(300), 1)}), 30)
+    assert (tenths["a"], tenths["b"], tenths.total()) == (58, 28, 186)
 
 
 @pytest.mark.trio

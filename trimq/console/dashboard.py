@@ -40,8 +40,8 @@ class Dashboard:
         self._traffic = traffic = Traffic(admin)
         self._drills = drills
         self._changed = News()
-        topics, groups = TopicPages(admin, traffic), GroupPages(admin, traffic)
-        messages, dead = MessagePages(client, traffic), DeadLetterPages(admin)
+        topics, groups = TopicPages(admin, traffic), GroupPages(client, traffic)
+        messages, dead = MessagePages(client, traffic), DeadLetterPages(admin, traffic)
         scheduled, brokers, accounts = ScheduledPages(admin), BrokerPages(admin), AccountPages(admin)
         self.kinds = {
             "cluster": Feed(self._cluster, 0.5, sampler.news),

@@ -11,12 +11,13 @@ import msgspec
 
 from trimq.admin.api import Admin
 from trimq.admin.dead_letters import Buried, DeadLetterQueue, DeadLetters, Reasons
+from trimq.admin.session import in_parallel, optional
 from trimq.client.model import to_ms
 from trimq.console.arguments import PAGE_SIZE, Arguments, Row, needed, queue_of, queue_text
 from trimq.console.bodies import IN_LIST, shown_body
-from trimq.console.traffic import total
+from trimq.console.traffic import Traffic, total
 from trimq.errors import BadRequest
-from trimq.message.names import dlq_topic
+from trimq.message.names import DLQ_PREFIX, dlq_topic
 from trimq.message.retry import REASON_MAX
 
 __all__ = ["DeadLetterPages"]
@@ -30,8 +31,9 @@ EXPORTED_MAX_CHARS = 8 << 20
 
 
 class DeadLetterPages:
-    def __init__(self, admin: Admin) -> None:
+    def __init__(self, admin: Admin, traffic: Traffic) -> None:
         self._admin = admin
+        self._traffic = traffic
         self._reasons: dict[DeadLetterQueue, Reasons] = {}
         """Grouping reads the letters, so it is repeated only when a group's counts change."""
 
@@ -39,7 +41,15 @@ class DeadLetterPages:
         """The consumer groups that have dead letters; with `group`, its reasons and a page of its letters."""
         if group := arguments.get("group"):
             return await self._of_group(group, arguments)
-        queues = sorted(await self._admin.dead_letter_queues(), key=lambda each: -each.open)
+        names = [name for name in (await self._traffic.current()).topics if name.startswith(DLQ_PREFIX)]
+        queues: list[DeadLetterQueue] = []
+
+        async def count(name: str) -> None:
+            with optional(name):
+                queues.extend(await self._admin.dead_letter_queues(name.removeprefix(DLQ_PREFIX)))
+
+        await in_parallel(names, count)
+        queues.sort(key=lambda each: (-each.open, each.group))
         rows = [{"name": it.group, "letters": it.total, "open": it.open, "last": it.last_ms} for it in queues]
         return {"rows": rows, "totals": _totals(rows)}
 

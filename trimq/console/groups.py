@@ -10,9 +10,9 @@ from typing import Any
 
 import trio
 
-from trimq.admin.api import Admin
 from trimq.admin.consumers import Lag, Member, Members
 from trimq.admin.session import in_parallel, optional
+from trimq.client.client import Client
 from trimq.client.model import Queue, Start
 from trimq.console.arguments import Arguments, Row, integer, matching, needed, paged, queue_text, time
 from trimq.console.traffic import Traffic, total
@@ -33,8 +33,9 @@ _SORT_KEYS: dict[str, Callable[[Row], Any]] = {
 
 
 class GroupPages:
-    def __init__(self, admin: Admin, traffic: Traffic) -> None:
-        self._admin = admin
+    def __init__(self, client: Client, traffic: Traffic) -> None:
+        self._admin = client.admin
+        self._own_id = client.instance.client_id
         self._traffic = traffic
 
     async def groups(self, arguments: Arguments) -> Row:
@@ -65,7 +66,7 @@ class GroupPages:
 
     async def _producers(self) -> list[Row]:
         with optional("producers"):
-            found = await self._admin.producers()
+            found = [each for each in await self._admin.producers() if each.client_id != self._own_id]
             return [
                 {"group": it.group, "id": it.client_id, "address": it.host, "language": it.language} for it in found
             ]

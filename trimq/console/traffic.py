@@ -10,6 +10,8 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import accumulate, pairwise
+from typing import TypeVar
 
 import trio
 
@@ -18,7 +20,7 @@ from trimq.admin.consumers import Lag, is_internal_group
 from trimq.admin.session import in_parallel, note_gap, optional
 from trimq.admin.topics import TopicInfo, TopicTotal
 from trimq.console.arguments import Arguments, Row, integer
-from trimq.console.feeds import News
+from trimq.console.feeds import READ_S, News, outcome
 from trimq.console.history import SERIES_MAX, History, Key, Sample
 from trimq.errors import Denied, TrimqError
 from trimq.message.names import is_derived
@@ -31,10 +33,11 @@ IDLE_S = 30.0
 FRESH_S = 4.0
 LIST_S = 20.0
 """The list of topics is large and rarely changes, so it is reused for this long."""
-READ_S = 15.0
 RATE_S = 30.0
 """Current rates are means over this time: consumers commit their offsets only every few seconds."""
 CLUSTER: Key = ("cluster", "")
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True)
@@ -70,27 +73,38 @@ class Snapshot:
 
 @dataclass(slots=True)
 class _Interval:
-    """What happened between two complete snapshots. A subscription's key is its group and, after a tab, its topic."""
+    """The messages produced by topic and consumed by group and topic, between two complete snapshots."""
 
-    seconds: float
-    produced: Counter[Key] = field(default_factory=Counter)
-    consumed: Counter[Key] = field(default_factory=Counter)
+    seconds: float = 0.0
+    produced: Counter[str] = field(default_factory=Counter)
+    consumed: Counter[tuple[str, str]] = field(default_factory=Counter)
+
+    def rolled_up(self, now: Snapshot) -> tuple[Counter[Key], Counter[Key]]:
+        """The same two by series. A subscription's name is its group and, after a tab, its topic."""
+        produced, consumed = Counter[Key](), Counter[Key]()
+        for topic, count in self.produced.items():
+            produced["topic", topic] = count
+            produced[CLUSTER] += count if topic in now.topics and not now.topics[topic].kind else 0
+        for group, topic in now.progress:
+            produced["group", group] += self.produced[topic]
+        for (group, topic), count in self.consumed.items():
+            keys = [("group", group), ("subscription", f"{group}\t{topic}")]
+            for key in keys if is_internal_group(group) else [*keys, ("topic", topic), CLUSTER]:
+                consumed[key] += count
+        return produced, consumed
 
 
 def _between(before: Snapshot, now: Snapshot) -> _Interval:
-    interval = _Interval(now.at - before.at)
-    for topic, offsets in now.totals.items():
-        earlier = before.totals.get(topic)
-        if (count := offsets.received - (earlier.received if earlier else 0)) > 0:
-            interval.produced["topic", topic] = count
-            interval.produced[CLUSTER] += count if topic in now.topics and not now.topics[topic].kind else 0
-    for (group, topic), done in now.progress.items():
-        interval.produced["group", group] += interval.produced["topic", topic]
-        if (count := done - before.progress.get((group, topic), done)) > 0:
-            keys = [("group", group), ("subscription", f"{group}\t{topic}")]
-            for key in keys if is_internal_group(group) else [*keys, ("topic", topic), CLUSTER]:
-                interval.consumed[key] += count
-    return interval
+    """Offsets that went back, and new subscriptions, count as nothing."""
+    received = [Counter({name: it.received for name, it in each.totals.items()}) for each in (before, now)]
+    consumed = Counter({key: done - before.progress.get(key, done) for key, done in now.progress.items()})
+    return _Interval(now.at - before.at, received[1] - received[0], +consumed)
+
+
+def _tenths_per_second(counts: Counter[T], seconds: float) -> Counter[T]:
+    """Rounds so that the parts add up to the rounded whole, as the rows of a table should."""
+    bounds = [round(10 * so_far / seconds) for so_far in accumulate(counts.values(), initial=0)]
+    return Counter({key: end - start for key, (start, end) in zip(counts, pairwise(bounds), strict=True)})
 
 
 def total(rows: Iterable[Row], name: str) -> float | None:
@@ -117,11 +131,11 @@ class Traffic:
 
     async def run(self) -> None:
         while True:
+            result: Mapping[str, object] = {}
             with trio.move_on_after(READ_S):
-                try:
-                    await self.current()
-                except TrimqError:  # the pages report it
-                    self._recent.clear()
+                result = await outcome("snapshot", self.current())
+            if "snapshot" not in result:  # the pages report the error
+                self._recent.clear()
             due = trio.current_time() + IDLE_S
             await trio.sleep(WATCHED_S)
             while not self.watched() and trio.current_time() < due:  # noqa: ASYNC110
@@ -195,22 +209,24 @@ class Traffic:
         self._recent.append(interval)
         while sum(each.seconds for each in self._recent) - self._recent[0].seconds >= RATE_S:
             self._recent.popleft()
-        keys = dict.fromkeys([CLUSTER, *now.lag, *interval.produced])
+        produced, consumed = interval.rolled_up(now)
+        samples = {key: Sample(produced[key], consumed[key], now.lag[key]) for key in (CLUSTER, *now.lag, *produced)}
         self._history = self._history or History(before.at)
-        self._history.record(
-            now.at, {it: Sample(interval.produced[it], interval.consumed[it], now.lag[it]) for it in keys}
-        )
+        self._history.record(now.at, samples)
 
     def rates(self) -> Callable[[Key], Row]:
         """A function from a key to its current `produced` and `consumed` per second; None while they are unknown."""
-        seconds, produced, consumed = 0.0, Counter[Key](), Counter[Key]()
+        window = _Interval()
         for each in self._recent:
-            seconds += each.seconds
-            produced.update(each.produced)
-            consumed.update(each.consumed)
-        if seconds < FRESH_S:
+            window.seconds += each.seconds
+            window.produced.update(each.produced)
+            window.consumed.update(each.consumed)
+        if self._baseline is None or window.seconds < FRESH_S:
             return lambda _: {"produced": None, "consumed": None}
-        return lambda key: {"produced": produced[key] / seconds, "consumed": consumed[key] / seconds}
+        window.produced = _tenths_per_second(window.produced, window.seconds)
+        window.consumed = _tenths_per_second(window.consumed, window.seconds)
+        produced, consumed = window.rolled_up(self._baseline)
+        return lambda key: {"produced": produced[key] / 10, "consumed": consumed[key] / 10}
 
     async def summary(self, _: Arguments) -> Row:
         """The page data for the whole cluster."""

@@ -14,7 +14,7 @@ let pointer = null; // percent of the width, shared by both charts
 function chart(title, lines, points, [start, end], show, current) {
   const known = points.filter(Boolean);
   const most = Math.max(2, ...known.flatMap((point) => lines.map(({ column }) => point[column])));
-  const top = [1, 2, 3, 4, 6, 8, 10].map((each) => each * 10 ** Math.floor(Math.log10(most))).find((each) => each >= most);
+  const top = [1, 1.2, 1.6, 2, 3, 4, 6, 8, 10].map((each) => each * 10 ** Math.floor(Math.log10(most))).find((each) => each >= most);
   const x = ([at]) => Math.max(0, (100 * (at - start)) / (end - start)).toFixed(2);
   const y = (value) => (100 - (100 * value) / top).toFixed(2);
   const runs = points.reduce((all, point) => (point ? all.at(-1).push(point) : all.push([]), all), [[]]).filter((run) => run.length);

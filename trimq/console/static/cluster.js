@@ -51,7 +51,7 @@ export default {
   command: () => shell('broker list'),
   view(data, at, beside) {
     const [[level, summary, detail], ...more] = beside.stale ? [['warn', t('The cluster’s state is unknown'), t('This is the last known state.')]] : status(data, beside.health);
-    const notes = more.slice(0, 2).map((each) => note(each[0], h('b', {}, each[1]), ' ', each[2]));
+    const notes = more.slice(0, 2).map((each) => note(each[0], h('b', {}, each[1]), ' · ', each[2]));
     if (data.groups.some((each) => each.hidden)) return [h('h1', { class: level }, summary), notes, placeholder(detail, button(t('Send a message'), () => sendDialog()))];
     const replicas = data.groups.flatMap((each) => each.replicas);
     const { topics, groups, health, traffic } = beside;

@@ -123,6 +123,6 @@ function one(data, at) {
 export default {
   title: (at) => (at.name ? t('Dead letters of {name}', at) : t('Dead letters')),
   feed: (at) => ['dead', at.name ? { ...at.all, group: at.name } : {}],
-  command: (at) => (at.name ? shell('dlq list {name}', at) : shell('dlq list')),
+  command: (at) => (at.name ? shell('dlq show {name}', at) : shell('dlq list')),
   view: (data, at) => (at.name ? one(data, at) : list(data)),
 };

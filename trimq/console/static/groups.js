@@ -10,7 +10,7 @@ import { table } from './table.js';
 import { count, finding, number, rate, span, t } from './words.js';
 
 // Consumers commit their offsets every few seconds, so a lag that young is no backlog.
-const keepsUp = (group) => group.members && Date.now() - group.since < 10_000;
+const keepsUp = (group) => group.members && Date.now() - group.since < 20_000;
 const STEADY = 0.05;
 
 export const lagAge = (each) => (each.lag && each.since ? span(Math.max(0, Date.now() - each.since)) : none());

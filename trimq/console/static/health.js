@@ -3,7 +3,7 @@
 import { run } from './dialog.js';
 import { h } from './dom.js';
 import { button, facts, field, input, largest, measure, note, section, shell } from './parts.js';
-import { findingCount } from './status.js';
+import { findingCount, findingLink } from './status.js';
 import { table } from './table.js';
 import { finding, number, span, t } from './words.js';
 
@@ -67,7 +67,7 @@ export default {
   view: (health, at, beside) => [
     summary(health, beside.stale),
     h('p.soft', {}, t('Name servers, replicas, leaders and consumer groups are checked every 15 seconds.')),
-    health.findings.length ? h('ol.findings', {}, health.findings.map((each) => h('li.card', { 'data-state': each.state }, h('h2', {}, finding(each.what)), h('p', {}, finding(each.seen)), h('p', {}, h('span.soft', {}, t('Next step:'), ' '), h('code', {}, finding(each.next)))))) : null,
+    health.findings.length ? h('ol.findings', {}, health.findings.map((each) => h('li.card', { 'data-state': each.state }, h('h2', {}, finding(each.what)), h('p', {}, finding(each.seen), ' ', findingLink(each)), h('p', {}, h('span.soft', {}, t('Next step:'), ' '), h('code', {}, finding(each.next)))))) : null,
     drill(beside.drill),
   ],
 };

@@ -1,5 +1,6 @@
 // The state of the cluster as a list of [level, summary, detail], the worst first.
 
+import { address, link } from './parts.js';
 import { count, finding, number, span, t } from './words.js';
 
 function replicaProblems(data) {
@@ -40,6 +41,12 @@ function redundancy(data) {
   return spare === 1 ? t('Each replica group tolerates one failure.') : t('Each replica group tolerates {n} failures.', { n: number(spare) });
 }
 
+// The page that corresponds to the command in a finding's advice, if there is one.
+export function findingLink({ next }) {
+  const [, noun, name] = /trimq (group|dlq|topic) (?:show|members) '?([\w%|-]+)/.exec(next) ?? [];
+  return noun ? link(address({ group: 'groups', dlq: 'dead', topic: 'topics' }[noun], name), t('View')) : null;
+}
+
 // `health` is the last reading of that feed: undefined before the first one, null if it failed or is out of date.
 export function status(cluster, health) {
   const found = replicaProblems(cluster);
@@ -47,7 +54,7 @@ export function status(cluster, health) {
   if (health === undefined) return [['soft', t('Checking health…'), redundancy(cluster)]];
   if (health === null) return [['warn', t('Health is unknown'), redundancy(cluster)]];
   if (!health.findings.length) return [['good', t('Healthy'), redundancy(cluster)]];
-  return health.findings.map((each) => ['warn', finding(each.what), finding(each.seen)]);
+  return health.findings.map((each) => ['warn', finding(each.what), [finding(each.seen), ' ', findingLink(each)]]);
 }
 
 export const findingCount = (health) => count(health.findings.length, 'finding');
