@@ -1,7 +1,7 @@
 """Foreign clients that are programs: how each is installed and started, and what it must say.
 
 Where TRIMQ_USER and TRIMQ_SECRET name an account, it signs its requests with it; where there is TRIMQ_CA, one that can
-speaks TLS.
+speaks TLS. CLIENT_NAMESPACE is the namespace of a gRPC client.
 
 A program is called `send NAMESRV TOPIC COUNT` or `push NAMESRV TOPIC GROUP COUNT SECONDS`. It sends `body-0`,
 `body-1`, ... each with one call of its client's API, so what the client retries inside counts as the client's doing
@@ -36,6 +36,7 @@ from tests.interop.environments import HOME, python_with
 __all__ = ["CLIENTS", "GRPC", "Foreign", "Program", "java_program"]
 
 HERE = Path(__file__).parent
+PASSED_ON = ("TRIMQ_USER", "TRIMQ_SECRET", "TRIMQ_CA", "CLIENT_NAMESPACE")
 SENDERS = 8
 """Of one program, at the same time."""
 NODE_VERSION = "3.12.0"
@@ -71,7 +72,7 @@ class Program:
             "HOME": str(directory),  # the native clients log below it
             "PATH": os.environ["PATH"],
             "CLIENT_LOG": str(directory / "client.log"),
-            **{name: os.environ[name] for name in ("TRIMQ_USER", "TRIMQ_SECRET", "TRIMQ_CA") if name in os.environ},
+            **{name: os.environ[name] for name in PASSED_ON if name in os.environ},
         }
         self._directory = directory
         self._complaints = directory / f"{arguments[0]}.err"

@@ -38,7 +38,9 @@ def say(**fields: object) -> None:
 
 def configuration(namesrv: str) -> ClientConfiguration:
     return ClientConfiguration(
-        namesrv, Credentials(os.environ.get("TRIMQ_USER", ""), os.environ.get("TRIMQ_SECRET", ""))
+        namesrv,
+        Credentials(os.environ.get("TRIMQ_USER", ""), os.environ.get("TRIMQ_SECRET", "")),
+        os.environ.get("CLIENT_NAMESPACE", ""),
     )
 
 

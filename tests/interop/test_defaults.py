@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import re
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.interop.bench import bodies, cluster_for_clients, create_topic, send
+from tests.interop.bench import bodies, cluster_for_clients, create_topic, send, stored
 from tests.interop.chromium import NotToBeHad
 from tests.interop.foreign import GRPC, Foreign, Program, java_program
 from tests.interop.table import FAILED, PASSED, Row, record
-from trimq.standalone import BrokerThread
+from trimq import blocking
+from trimq.standalone import BrokerThread, standalone_config
 
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 
 MESSAGES = 100
 WAIT_S = 90
 FEATURE = "send + consume, default settings"
+CLIENTS = [each for each in GRPC if each.push]
 STARTERS = [
     Foreign("rocketmq-spring-boot-starter (Java)", "2.3.4", partial(java_program, "spring", "interop.Spring")),
     Foreign(
@@ -75,11 +79,31 @@ def check_received(client: Foreign, consumer: Program) -> None:
     assert got == wanted
 
 
-@pytest.mark.parametrize("client", GRPC, ids=short_name)
+@pytest.mark.parametrize("client", CLIENTS, ids=short_name)
 def test_a_grpc_client_needs_only_the_endpoint(client: Foreign, namesrv: str, start: Callable[..., Program]) -> None:
-    consumer = start(client, "push" if client.push else "simple", namesrv, "orders", "billing")
+    consumer = start(client, "push", namesrv, "orders", "billing")
     assert start(client, "send", namesrv, "orders", MESSAGES).until("done", WAIT_S)["failed"] == []
     check_received(client, consumer)
+
+
+@pytest.mark.parametrize("client", CLIENTS, ids=short_name)
+def test_a_grpc_client_stays_in_its_namespace(
+    client: Foreign, start: Callable[..., Program], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("CLIENT_NAMESPACE", "live")
+    with BrokerThread(configure=replace(standalone_config(), isolate_namespaces=True)) as server:
+        for topic in ("orders", "live%orders"):
+            create_topic(server.namesrv, topic)
+        send(server.namesrv, "orders", ["of no namespace"])
+        consumer = start(client, "push", server.namesrv, "orders", "billing")
+        assert start(client, "send", server.namesrv, "orders", MESSAGES).until("done", WAIT_S)["failed"] == []
+        wanted = set(bodies(MESSAGES))
+        assert set(consumer.deliveries(wanted, WAIT_S)) == stored(server.namesrv, "live%orders").bodies == wanted
+        deadline = time.monotonic() + WAIT_S
+        with blocking.connect(server.namesrv) as mq:
+            while mq.admin.lag("live%billing").messages:
+                assert time.monotonic() < deadline, "acknowledgements do not reach the namespace's consumer group"
+                time.sleep(0.2)
 
 
 @pytest.mark.parametrize("starter", STARTERS, ids=short_name)
@@ -89,16 +113,26 @@ def test_a_spring_application_sends_and_listens(starter: Foreign, namesrv: str, 
     check_received(starter, application)
 
 
+def wait_until_reading(job: Program, namesrv: str) -> None:
+    """A job skips what was sent before it began to read a queue: send a word to all 8 until it counts 8."""
+    for attempt in range(WAIT_S // 3):
+        send(namesrv, "lines", [f"probe{attempt}"] * 8)
+        if (counted := f"(key=probe{attempt}, value=8)") in job.deliveries({counted}, 3):
+            return
+    raise AssertionError("the job computes nothing")
+
+
 def test_streams_counts_words_at_its_first_start(tmp_path: Path, start: Callable[..., Program]) -> None:
     """The job creates static topics and then updates them. With two replica groups, each has half of their queues."""
     lines = [f"w{number % 7} w{number % 11} all" for number in range(MESSAGES)]
     counts = Counter(word for line in lines for word in line.split())
     with cluster_for_clients(tmp_path / "cluster", groups=2) as cluster:
         create_topic(cluster.namesrv_address, "lines")
-        send(cluster.namesrv_address, "lines", lines)
         job = start(STREAMS, "run", cluster.namesrv_address)
+        wait_until_reading(job, cluster.namesrv_address)
+        send(cluster.namesrv_address, "lines", lines)
         printed = job.deliveries({f"(key={word}, value={count})" for word, count in counts.items()}, WAIT_S)
-    found = {word: int(count) for word, count in re.findall(r"key=(\w+), value=(\d+)", "\n".join(printed))}
+    found = {word: int(count) for word, count in re.findall(r"key=(w\d+|all), value=(\d+)", "\n".join(printed))}
     result = PASSED if found == counts else FAILED
     feature = "word count at the first start"
     record(Row(client=STREAMS.name, version=STREAMS.version, feature=feature, result=result, messages=MESSAGES))

@@ -11,12 +11,15 @@ const account = process.env.TRIMQ_USER && {
   sessionCredentials: { accessKey: process.env.TRIMQ_USER, accessSecret: process.env.TRIMQ_SECRET },
 };
 
+const namespace = process.env.CLIENT_NAMESPACE && { namespace: process.env.CLIENT_NAMESPACE };
+const options = { ...account, ...namespace };
+
 // Of four transactions two are committed, one is rolled back, and one is left to be asked about.
 const decided = (body) => (Number(body.split('-')[1]) % 4 === 2 ? ROLLBACK : COMMIT);
 
 async function send(endpoints, topic, count, kind = 'normal') {
   const checker = { async check(message) { return decided(message.body.toString()); } };
-  const producer = new Producer({ endpoints, topics: [topic], checker, ...account });
+  const producer = new Producer({ endpoints, topics: [topic], checker, ...options });
   await producer.startup();
   let done = 0;
   const failed = [];
@@ -54,7 +57,7 @@ async function send(endpoints, topic, count, kind = 'normal') {
 
 async function simple(endpoints, topic, consumerGroup) {
   const subscriptions = new Map([[topic, 'TagA || TagB']]);
-  const consumer = new SimpleConsumer({ endpoints, consumerGroup, subscriptions, awaitDuration: 1000, ...account });
+  const consumer = new SimpleConsumer({ endpoints, consumerGroup, subscriptions, awaitDuration: 1000, ...options });
   await consumer.startup();
   say({ event: 'started' });
   async function read() {
@@ -81,7 +84,7 @@ async function push(endpoints, topic, consumerGroup) {
       return ConsumeResult.SUCCESS;
     },
   };
-  await new PushConsumer({ endpoints, consumerGroup, subscriptions, messageListener, ...account }).startup();
+  await new PushConsumer({ endpoints, consumerGroup, subscriptions, messageListener, ...options }).startup();
   say({ event: 'started' });
 }
 

@@ -149,7 +149,7 @@ func push(config *mq.Config, wanted map[string]*mq.FilterExpression) {
 func main() {
 	what, topic := os.Args[1], os.Args[3]
 	account := &credentials.SessionCredentials{AccessKey: os.Getenv("TRIMQ_USER"), AccessSecret: os.Getenv("TRIMQ_SECRET")}
-	config := &mq.Config{Endpoint: os.Args[2], Credentials: account}
+	config := &mq.Config{Endpoint: os.Args[2], Credentials: account, NameSpace: os.Getenv("CLIENT_NAMESPACE")}
 	if what == "send" {
 		count, err := strconv.Atoi(os.Args[4])
 		check(err)

@@ -32,6 +32,8 @@ public class Grpc {
 
   static ClientConfiguration configuration(String endpoints) {
     var made = ClientConfiguration.newBuilder().setEndpoints(endpoints);
+    var namespace = System.getenv("CLIENT_NAMESPACE");
+    if (namespace != null) made.setNamespace(namespace);
     var user = System.getenv("TRIMQ_USER");
     if (user != null) {
       made.setCredentialProvider(new StaticSessionCredentialsProvider(user, System.getenv("TRIMQ_SECRET")));
