@@ -381,7 +381,7 @@ class TopicAdmin(AdminBase):
     ) -> list[Outcome]:
         """Change the given settings of an existing topic. `queues` is the number in each replica group."""
         edits = [each.strip() for each in attributes.split(",") if each.strip()]
-        wanted = {key[1:]: value if key[0] == "+" else "off" for key, _, value in (e.partition("=") for e in edits)}
+        wanted = {key[1:]: value if key[:1] == "+" else "off" for key, _, value in (e.partition("=") for e in edits)}
 
         async def update(target: str) -> Changes:
             config = (await topic_table(self.session, target)).topicConfigTable.get(name)
