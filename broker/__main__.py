@@ -171,7 +171,7 @@ def _print_ready(broker: Broker) -> None:
     print(f"The broker is ready: {where} ({servers})", flush=True)
     open_to_all = [each for each in broker.replicas if not each.parts.access.on and not _on_loopback(each.config)]
     if open_to_all:
-        log.warning("everybody who reaches this broker is let in: `trimq account add NAME --admin` ends that")
+        log.warning("everybody who reaches this broker is let in: `trimq account create NAME --admin` ends that")
 
 
 def _on_loopback(config: BrokerConfig) -> bool:

@@ -177,6 +177,18 @@ def group_is_down(*names: str) -> NoRoute:
     )
 
 
+def no_name_server(*failures: str) -> NoRoute:
+    """The error when every name server has failed, each with one of these messages."""
+    reason = "; ".join(failures) or "no address was given"
+    if all("is no address" in each for each in failures):
+        advice = ""
+    elif all("TLS" in each for each in failures):
+        advice = "check the CA, and that the server has a certificate for this host"
+    else:
+        advice = "check that it runs, and its address; commands take -n HOST:PORT"
+    return NoRoute(f"no name server answers: {reason}", advice=advice)
+
+
 def first_cause(error: BaseException) -> BaseException:
     """The first error within nested exception groups, which is what Trio's nurseries raise."""
     while isinstance(error, BaseExceptionGroup):

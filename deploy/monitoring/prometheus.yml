@@ -1,7 +1,7 @@
 # An example: one target for each replica, at its client port + 8.
 scrape_configs:
   - job_name: trimq  # alerts.yml refers to this name
-    # Once the cluster has an account, /metrics needs a login: trimq account add prometheus --look
+    # Once the cluster has an account, /metrics needs a login: trimq account create prometheus --look
     # Brokers without accounts ignore it.
     basic_auth:
       username: prometheus

@@ -88,6 +88,7 @@ def test_an_address_that_is_none_is_named() -> None:
     result = CliRunner().invoke(main, ["admin", "topicList", "-n", "nonsense"])
     assert result.exit_code == 1
     assert "'nonsense' is no address: host:port is needed" in result.output
+    assert "check that it runs" not in result.output
 
 
 def test_errors_inside_nurseries_are_still_one_line(capsys: pytest.CaptureFixture[str]) -> None:

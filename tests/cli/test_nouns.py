@@ -41,6 +41,9 @@ async def test_topics(monkeypatch, autojump_clock):
             ("topic update N --queues 4 --permission read", "queues 3 - 4"),
             ("topic retention N --queue-size 1MiB --yes", "off - 1MiB"),
             ("topic show N", "queues 8 permission read retention 2d 1MiB per queue"),
+            ("topic update N --write-queues 1", "write queues 4 - 1"),
+            ("topic show N", "queues 2 ... broker-a 3"),
+            ("topic update N --queues 4", "queues 1 - 4"),
             ("topic retention N --age off", "2d - off"),
             ("topic retention N", "broker-a off 1MiB"),
             ("topic create K --compacted -q 1", "created"),
@@ -65,7 +68,10 @@ async def test_consumer_groups(monkeypatch, autojump_clock):
             site,
             ("group create a --max-retries 3 --retry-delays 1,10", "created consumer group a"),
             ("group show a", "max retries 3 retry delays 1 10"),
-            ("group update a --pause --retry-delays exponential:1,60,2", "consumeEnable True - False"),
+            (
+                "group update a --pause --retry-delays exponential:1,60,2",
+                "retry delays 1 10 - exponential 1 60 2 state active - paused",
+            ),
             ("group show a", "paused ... max retries 3 retry delays exponential 1 60 2"),
             ("group list", "g 2 0 1 2 a 0 0 0 0"),
             ("group reset g T --to first --dry-run", "would replay 2 messages"),
@@ -131,6 +137,10 @@ async def test_brokers_and_accounts(monkeypatch, autojump_clock):
             ("broker drain broker-b --dry-run", "nothing was changed"),
             ("broker sync", "broker-a added nothing"),
         )
+        await site.add_accounts()
+        assert len((await read(site, "account create shop --send T"))["secret"]) > 7
+        await steps(site, ("account show shop", "Topic T"), ("account delete shop --yes", "deleted"))
+        assert "shop" not in await site.succeed("account list")
 
 
 DESTRUCTIVE = (
@@ -147,6 +157,7 @@ DESTRUCTIVE = (
     "schedule delete T daily",
     "broker remove-replica broker-a n1 --maintenance",
     "broker drain broker-b",
+    "account delete idle",
     "broker delete broker-b --force --json",
 )
 

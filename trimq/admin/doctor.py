@@ -456,7 +456,7 @@ async def _of_listeners(session: Session, addresses: Sequence[str], leader: str)
         Finding(
             "whoever reaches the brokers may send, read and look",
             f"there is no account, and {open_to_others[0]} is not on this machine alone",
-            "trimq account add root --admin",
+            "trimq account create root --admin",
         )
     ]
 

@@ -249,7 +249,10 @@ class Drain:
             ):
                 heir = next((other for other in self.others if other not in having), None)
                 if heir is None:
-                    raise BadRequest(f"no other group takes messages of {name}", advice="see updateTopicPerm")
+                    raise BadRequest(
+                        f"no other group takes messages of {name}",
+                        advice="make it writable in one with trimq topic update",
+                    )
                 perms = {heir: config.perm, **perms}
                 steps.append(f"{name}: is created in {heir}")
             steps.append(f"{name}: becomes read only in {self.group}")

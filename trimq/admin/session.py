@@ -17,7 +17,7 @@ from typing import TypeVar
 import anyio
 
 from trimq.client.timing import side_by_side
-from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError, group_is_down
+from trimq.errors import BrokerError, Denied, Disconnected, NoRoute, TrimqError, group_is_down, no_name_server
 from trimq.remoting.address_page import fetch_addresses, is_page
 from trimq.remoting.client import SCHEMES, RemotingClient, login_of, open_remoting_client
 from trimq.remoting.system import TrioNetwork
@@ -271,8 +271,7 @@ class Session:
                 return await self.request(addr, code, ext, ok=ok)
             except Disconnected as error:
                 failures.append(error.message)
-        reason = "; ".join(failures) or "no address was given"
-        raise NoRoute(f"no name server answers: {reason}", advice="start one, or give its address with -n HOST:PORT")
+        raise no_name_server(*failures)
 
     async def cluster(self, name: str | None = None, *, topic: str = "") -> ClusterInfo:
         """All replica groups and their addresses. Raises `NoRoute` when a cluster is named that does not exist.

@@ -374,12 +374,16 @@ class TopicAdmin(AdminBase):
         name: str,
         *,
         queues: int | None = None,
+        write_queues: int | None = None,
         perm: int | None = None,
         attributes: str = "",
         cluster: str | None = None,
         broker: str | None = None,
     ) -> list[Outcome]:
-        """Change the given settings of an existing topic. `queues` is the number in each replica group."""
+        """Change the given settings of an existing topic. `queues` is the number in each replica group.
+
+        A lower `write_queues` lets consumers empty the other queues before they are removed.
+        """
         edits = [each.strip() for each in attributes.split(",") if each.strip()]
         wanted = {key[1:]: value if key[:1] == "+" else "off" for key, _, value in (e.partition("=") for e in edits)}
 
@@ -391,9 +395,13 @@ class TopicAdmin(AdminBase):
             changes: dict[str, tuple[object, object]] = {}
             if queues is not None:
                 changes["queues"] = config.writeQueueNums, _checked_queues(queues)
+            if write_queues is not None:
+                changes["write queues"] = config.writeQueueNums, _checked_queues(write_queues)
             if perm is not None:
                 changes["permission"] = permission_text(config.perm), permission_text(perm)
-            await put_config(self.session, target, config, queues=queues, perm=perm, attributes=attributes)
+            await put_config(
+                self.session, target, config, queues=queues, write_queues=write_queues, perm=perm, attributes=attributes
+            )
             return changes | {key: (config.attributes.get(key, "off"), value) for key, value in wanted.items()}
 
         targets = await leaders(self.session, cluster, broker, topic=name)
@@ -498,11 +506,12 @@ async def put_config(
     config: TopicConfig,
     *,
     queues: int | None = None,
+    write_queues: int | None = None,
     perm: int | None = None,
     attributes: str = "",
 ) -> None:
     """Write a topic at one broker as in `config`, except for the arguments. `attributes` are changes."""
-    read, write = queues or config.readQueueNums, queues or config.writeQueueNums
+    read, write = queues or config.readQueueNums, write_queues or queues or config.writeQueueNums
     header = CreateTopicHeader.like(config, read, write, config.perm if perm is None else perm)
     await session.request(address, RequestCode.UPDATE_AND_CREATE_TOPIC, replace(header, attributes=attributes).to_ext())
 
@@ -526,7 +535,7 @@ async def known_route(session: Session, topic: str) -> TopicRouteData:
         await session.require_all(topic=topic)
         raise NoRoute(
             f"topic {topic} does not exist, or none of its brokers is up",
-            advice=f"create it: trimq topic create {topic}",
+            advice="check its name: trimq topic list shows all",
         )
     return route
 

@@ -62,7 +62,7 @@ class LazyGroup(OrderedGroup):
         sections: Mapping[str, Mapping[str, CommandEntry]] | None = None,
         **options: Any,  # Any: click's own options
     ) -> None:
-        super().__init__(**options)
+        super().__init__(context_settings={"help_option_names": ["-h", "--help"]}, **options)
         self._sections = sections or {"Commands": entries or {}}
         self._entries = {name: entry for section in self._sections.values() for name, entry in section.items()}
 
@@ -115,7 +115,6 @@ def _write_everything() -> None:
 main = LazyGroup(
     name="trimq",
     callback=_write_everything,
-    context_settings={"help_option_names": ["-h", "--help"]},
     help="A message broker that speaks RocketMQ's protocols. To try it, run `trimq standalone`, then `trimq send`.",
     epilog="Commands connect to the name server in -n HOST:PORT, else in NAMESRV_ADDR, else in the current context,"
     " else to 127.0.0.1:9876. Every command has -h.",

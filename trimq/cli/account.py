@@ -6,6 +6,8 @@ Each replica group keeps its accounts in its own log; a change goes to the leade
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from copy import copy
+from dataclasses import asdict
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, TypeVar
@@ -18,8 +20,10 @@ from trimq.admin.api import Admin
 from trimq.admin.inner_account import REMEDY, find_stranded
 from trimq.admin.session import ChangeFailed
 from trimq.admin.times import utc
+from trimq.cli import OrderedGroup
 from trimq.cli.admin.common import with_admin
-from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table
+from trimq.cli.nouns.common import call, confirm_on_cluster
+from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, yes_option
 from trimq.errors import TrimqError
 from trimq.typed_text import decode
 
@@ -30,7 +34,7 @@ T = TypeVar("T")
 
 def _rights_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
-        click.option("--look", is_flag=True, help="See the state and figures of the cluster: for monitoring."),
+        click.option("--look", is_flag=True, help="See the cluster's state and metrics, for monitoring."),
         click.option("--use", multiple=True, metavar="GROUP", help="Consume as this group; PREFIX* for several."),
         click.option("--read", multiple=True, metavar="TOPIC", help="Read this topic; PREFIX* for several."),
         click.option("--send", multiple=True, metavar="TOPIC", help="Send to this topic; PREFIX* for several."),
@@ -39,12 +43,17 @@ def _rights_options(command: Callable[..., Any]) -> Callable[..., Any]:
     return command
 
 
-@click.group("account")
+@click.group("account", cls=OrderedGroup)
 def account() -> None:
-    """Accounts: who may log in, and do what.
+    """Accounts: logins, rights and secrets.
 
-    The first one must be an admin, and is made on a broker's own machine. From then on everybody has to log in:
-    programs by user and secret, these commands by TRIMQ_USER and TRIMQ_SECRET.
+    The first account must be an admin, created on a broker's machine. From then on every client must log in. Commands
+    log in with a context (`trimq context`), or with TRIMQ_USER and TRIMQ_SECRET.
+
+    \b
+    Example:
+      trimq account create root --admin
+      trimq account create shop --send orders
     """
 
 
@@ -59,30 +68,40 @@ async def _everywhere(change: Awaitable[T]) -> T:
         raise error.cause from None
 
 
-@account.command("add")
+@account.command("create")
 @click.argument("name")
 @_rights_options
-@click.option("--admin", is_flag=True, help="May do everything.")
-@click.option("--secret", help="One of your own, of 7 characters or more. It stays in the history of your shell.")
+@click.option("--admin", is_flag=True, help="Allow everything.")
+@click.option("--secret", help="Your own, of 7 or more characters. It stays in your shell history.")
 @click.option("-b", "--broker", metavar="GROUP", help="In this replica group only: for one that was added later.")
 @namesrv_option
+@json_option
 @with_admin
-async def add(
+async def create(
     library: Admin, name: str, send: tuple[str, ...], read: tuple[str, ...], use: tuple[str, ...], look: bool,
-    admin: bool, secret: str | None, broker: str | None,
+    admin: bool, secret: str | None, broker: str | None, as_json: bool,
 ) -> None:  # fmt: skip
-    """Make an account, and print its secret once.
+    """Create an account, and print its secret once.
 
-    One that reads and names no group may use the groups NAME and NAME-*.
+    With --read and without --use, it may use the consumer groups NAME and NAME-*.
     """
     rights = rights_of(send, read, (name, f"{name}-*") if read and not use else use, look)
     secret = await _everywhere(library.create_account(name, rights=rights, admin=admin, secret=secret, broker=broker))
-    echo(f"user    {name}", f"secret  {secret}    (shown only now)", "")
-    echo(f'Python  trimq.connect(..., user="{name}", secret="...")   or TRIMQ_USER, TRIMQ_SECRET')
-    echo(f'Java    new AclClientRPCHook(new SessionCredentials("{name}", "..."))')
-    echo(f'Go      WithCredentials(primitive.Credentials{{AccessKey: "{name}", SecretKey: "..."}})')
+    if as_json:
+        print_json({"user": name, "secret": secret})
+    else:
+        echo(f"user    {name}", f"secret  {secret}    (shown only now)", "")
+        echo("Shell   set TRIMQ_USER and TRIMQ_SECRET, or save them with trimq context")
+        echo(f'Python  trimq.connect(..., user="{name}", secret="...")')
+        echo(f'Java    new AclClientRPCHook(new SessionCredentials("{name}", "..."))')
+        echo(f'Go      primitive.Credentials{{AccessKey: "{name}", SecretKey: "..."}}')
     if admin:
         await _warn_of_stranded_queues(library)
+
+
+_add = copy(create)  # its name up to 0.2
+_add.hidden = True
+account.add_command(_add, "add")
 
 
 async def _warn_of_stranded_queues(admin: Admin) -> None:
@@ -115,7 +134,7 @@ def _grant_or_revoke(take: bool) -> Callable[..., None]:
 
 for _name, _take, _help in (
     ("grant", False, "Give an account rights."),
-    ("revoke", True, "Take rights away. What another pattern allows stays allowed: see `test`."),
+    ("revoke", True, "Revoke rights.\n\nWhat another pattern allows stays allowed: see `test`."),
 ):
     _command = click.argument("name")(_rights_options(namesrv_option(_grant_or_revoke(_take))))
     account.command(_name, help=_help)(_command)
@@ -123,22 +142,25 @@ for _name, _take, _help in (
 
 @account.command("disable")
 @click.argument("name")
-@click.option("--undo", is_flag=True, help="Let it in again.")
+@click.option("--undo", is_flag=True, help="Enable it again.")
 @namesrv_option
 @with_admin
 async def disable(admin: Admin, name: str, undo: bool) -> None:
-    """Refuse an account from now on, on open connections too."""
+    """Lock an account out, also on open connections."""
     await _everywhere(admin.enable_account(name, undo))
 
 
 @account.command("rotate")
 @click.argument("name")
 @click.option("--finish", is_flag=True, help="End the older secret. Refused while it was used within the last hour.")
-@click.option("--force", is_flag=True, help="... end it all the same.")
+@click.option("--force", is_flag=True, help="With --finish: even if it is still in use.")
 @namesrv_option
 @with_admin
 async def rotate(admin: Admin, name: str, finish: bool, force: bool) -> None:
-    """Give an account a second secret; the older one stays valid until --finish."""
+    """Replace an account's secret, in two steps.
+
+    The first run adds a secret. The older one stays valid until a run with --finish.
+    """
     if finish:
         await _everywhere(admin.finish_rotation(name, force=force))
         return
@@ -146,12 +168,30 @@ async def rotate(admin: Admin, name: str, finish: bool, force: bool) -> None:
     echo(f"Change its clients, then: trimq account rotate {name} --finish")
 
 
-@account.command("remove")
+@account.command("delete")
+@click.argument("name")
+@yes_option
+@namesrv_option
+@json_option
+def delete(name: str, yes: bool, namesrv: str, as_json: bool) -> None:
+    """Delete an account and its rights."""
+    if not yes:
+        if call(namesrv, lambda admin: admin.account(name)) is None:
+            fail(f"there is no account {name}")
+        confirm_on_cluster(f"Delete account {name}", f"Clients that log in as {name} will be refused.")
+    call(namesrv, lambda admin: _everywhere(admin.delete_account(name)))
+    if as_json:
+        print_json({"account": name, "deleted": True})
+    else:
+        echo(f"deleted account {name}")
+
+
+@account.command("remove", hidden=True)
 @click.argument("name")
 @namesrv_option
 @with_admin
 async def remove(admin: Admin, name: str) -> None:
-    """Delete an account with its rights."""
+    """Delete an account without asking for confirmation."""
     await _everywhere(admin.delete_account(name))
 
 
@@ -160,7 +200,7 @@ async def remove(admin: Admin, name: str) -> None:
 @json_option
 @with_admin
 async def list_accounts(admin: Admin, as_json: bool) -> None:
-    """All accounts and what they may do, per replica group."""
+    """List accounts and their rights, per replica group."""
     rows = [
         [
             group,
@@ -185,9 +225,15 @@ def _print_rows(columns: list[str], rows: list[list[Any]], as_json: bool) -> Non
 @account.command("show")
 @click.argument("name")
 @namesrv_option
+@json_option
 @with_admin
-async def show(admin: Admin, name: str) -> None:
-    """One account: its rights, how old its secrets are, and whether an older one is still in use."""
+async def show(admin: Admin, name: str, as_json: bool) -> None:
+    """Show an account's rights, and the age of its secrets."""
+    if as_json:
+        if (found := await admin.account(name)) is None:
+            fail(f"there is no account {name}")
+        print_json(asdict(found))
+        return
     for group, leader in sorted((await admin.session.leaders()).items(), key=lambda each: each[0] == each[1]):
         found = await admin.account(name, broker=group)
         if found is None:
@@ -209,10 +255,10 @@ async def show(admin: Admin, name: str) -> None:
 @namesrv_option
 @with_admin
 async def apply(admin: Admin, file: Path, yes: bool) -> None:
-    """Bring accounts to what a TOML file says; shows the difference first.
+    """Make accounts match a TOML file.
 
-    A table per account, with `send`, `read` and `use` (lists of names), `look` and `admin`. Accounts that are not in
-    the file stay as they are.
+    It shows the difference first. The file has a table per account, with `send`, `read` and `use` (lists of names),
+    `look` and `admin`. Accounts that are not in the file stay as they are.
     """
     import tomllib
 
@@ -262,7 +308,10 @@ def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: what a file h
 @namesrv_option
 @with_admin
 async def test(admin: Admin, name: str, action: str, what: str, address: str) -> None:
-    """Whether an account may `send`, `read`, `use` or `look`, and by which rule. Exit status 1: no."""
+    """Check whether an account has a right, and by which rule.
+
+    The exit status is 1 if it does not.
+    """
     decisions = await admin.check_access(name, action, what, address=address)
     echo(*(f"{each.broker}: {'yes' if each.allowed else 'no'}: {each.reason}" for each in decisions))
     if not all(each.allowed for each in decisions):
@@ -274,7 +323,10 @@ async def test(admin: Admin, name: str, action: str, what: str, address: str) ->
 @namesrv_option
 @with_admin
 async def import_file(admin: Admin, file: Path) -> None:
-    """Take the accounts of a plain_acl.yml over. Those that exist get exactly its rights on topics and groups."""
+    """Import the accounts of RocketMQ's plain_acl.yml.
+
+    Existing accounts get exactly the file's rights on topics and groups.
+    """
     from trimq.plain_acl import read_accounts
 
     try:
@@ -294,6 +346,6 @@ async def import_file(admin: Admin, file: Path) -> None:
 @json_option
 @with_admin
 async def audit(admin: Admin, who: str | None, as_json: bool) -> None:
-    """Who changed what, and when; the newest first."""
+    """Show who changed what and when, the newest first."""
     rows = [[utc(it.at_ms), it.account, it.address, it.broker, it.what] for it in await admin.audit(who or "")]
     _print_rows(["at (UTC)", "account", "address", "group", "what"], rows, as_json)

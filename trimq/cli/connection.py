@@ -76,6 +76,8 @@ def _exported(variables: Mapping[str, str]) -> Iterator[None]:
 def _connect(ctx: click.Context, _: click.Parameter, namesrv: str | None) -> str | None:
     if ctx.resilient_parsing:  # shell completion
         return namesrv
+    if namesrv is not None and not namesrv.strip():  # as from an unset shell variable
+        raise click.BadParameter("it is empty")
     try:
         connection = resolve(namesrv, ctx.meta.get(CONTEXT_FLAG), os.environ, Contexts.load())
     except BadInput as error:

@@ -404,7 +404,7 @@ class Instance:
             try:
                 response = await (await self.links.get(addr)).channel.invoke(self._heartbeat())
                 if response.code == ResponseCode.NO_PERMISSION:
-                    self._unwelcome = Denied(f"{addr} refuses: {response.remark}", advice="see the reason")
+                    self._unwelcome = Denied(f"{addr} refuses: {response.remark}")
                 conflicts = response.ext.get("conflicts")
                 reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
             except Disconnected as error:

@@ -163,7 +163,10 @@ def _properties(message: Message, postponed: bool) -> str:
         text += _priority(message)
     for name, value in message.properties.items():
         if name in RESERVED:
-            raise BadRequest(f"the property name {name!r} is reserved", advice="use the fields of Message")
+            raise BadRequest(
+                f"the property name {name!r} is reserved",
+                advice="choose another name; tags, keys and delays have their own options",
+            )
         if not name or not value:
             raise BadRequest(
                 f"property {name!r}={value!r}: RocketMQ drops empty names and values", advice="leave it out"

@@ -30,7 +30,7 @@ import anyio
 
 from trimq.client.model import Queue
 from trimq.client.timing import Backoff
-from trimq.errors import BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError, group_is_down
+from trimq.errors import BrokerError, Disconnected, NoRoute, ProtocolError, TrimqError, group_is_down, no_name_server
 from trimq.message.keys import COMPACTED_FLAG, pick_by_key, pins_keys
 from trimq.message.names import LOGICAL_GROUP
 from trimq.remoting.client import SCHEMES, RemotingClient
@@ -284,10 +284,7 @@ class NameServers:
                 failures.append(f"{addr} did not answer within {RESPONSE_TIMEOUT_S:g} s")
                 self._remoting.close_channel(addr, failures[-1])  # of a dead host it would stay open for minutes
             self._current = (self.addresses.index(addr) + 1 if addr in self.addresses else 0) % len(self.addresses)
-        raise NoRoute(
-            f"no name server answers: {'; '.join(failures)}",
-            advice="check the name server's address and that it runs",
-        )
+        raise no_name_server(*failures)
 
     def _note_addresses(self, dialled: str, response: Command) -> Command:
         if pairs := response.ext.get("advertised"):

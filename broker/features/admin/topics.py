@@ -247,9 +247,9 @@ class TopicAdmin(Feature):
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
                 f"{unread} unread messages in queues {read} to {known.read_queues - 1} of {header.topic} would go from"
-                f" sight (not read by {hidden.by}): lower the write queues first (-r {known.read_queues} -w {write}),"
-                " and the read queues when consumers have caught up; `trimq admin updateTopic --hide-unread` does it"
-                " now",
+                f" sight (not read by {hidden.by}): lower the write queues first (-r {known.read_queues} -w {write},"
+                f" or `trimq topic update --write-queues {write}`), and the read queues when consumers have caught up;"
+                " `trimq admin updateTopic --hide-unread` does it now",
             )
 
     @route(RequestCode.DELETE_TOPIC_IN_BROKER, right=DELETE_TOPIC, destructive=True)

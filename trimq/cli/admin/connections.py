@@ -35,7 +35,7 @@ async def consumer_connection(admin: Admin, group: str, broker: str | None, as_j
     """Members of a consumer group that are connected, and what they subscribe to."""
     found = await admin.group_members(group, broker=broker)
     if not found.members:
-        raise NoRoute(f"no member of {group} is connected", advice="trimq admin consumerGroupList shows who has some")
+        raise NoRoute(f"no member of {group} is connected", advice="trimq group list shows who has some")
     if as_json:
         kind = {"group": group, "type": found.type, "model": found.model, "from": found.start}
         members = [_plain(member) for member in found.members]

@@ -62,6 +62,8 @@ __all__ = [
     "delete_group",
     "group_config",
     "list_groups",
+    "read_position",
+    "read_retry_delays",
     "reset_by_time",
     "stats_all",
     "update_group",
@@ -99,7 +101,7 @@ async def _one(admin: Admin, group: str, topic: str | None, as_json: bool) -> No
     leaders = await admin.session.leaders(topic=topic or "")
     known = await whole_progress(admin.session, group, topic or "", leaders.values())
     if not any(part.offsetTable for part in known) and group not in await groups_by_broker(admin.session, leaders):
-        raise NoRoute(f"consumer group {group} is not known", advice="trimq admin consumerGroupList shows all")
+        raise NoRoute(f"consumer group {group} is not known", advice="trimq group list shows all")
     lags = sorted(lag for part in known for lag in lags_of(part, topic))
     behind = sum(lag.behind for lag in lags)
     if as_json:
@@ -148,7 +150,7 @@ _SETTINGS = {
 """Options of `updateSubGroup` to the names in a group's configuration."""
 
 
-def _retry_delays(_context: click.Context, _option: click.Parameter, text: str | None) -> object:
+def read_retry_delays(text: str | None) -> object:
     """The `groupRetryPolicy` that the option describes."""
     if text is None:
         return None
@@ -161,9 +163,11 @@ def _retry_delays(_context: click.Context, _option: click.Parameter, text: str |
         else:
             policy = RetryPolicy(delays=None if text == "default" else [float(each) for each in text.split(",")])
     except TrimqError as error:
-        raise click.BadParameter(error.message) from None
+        raise click.BadParameter(error.message, param_hint="--retry-delays") from None
     except ValueError:
-        raise click.BadParameter("write 1,10,60 or exponential:1,600,2 (seconds), or default") from None
+        raise click.BadParameter(
+            "write 1,10,60 or exponential:1,600,2 (seconds), or default", param_hint="--retry-delays"
+        ) from None
     return to_builtins(GroupRetryPolicy.of(policy))
 
 
@@ -183,7 +187,7 @@ def _retry_delays(_context: click.Context, _option: click.Parameter, text: str |
 @click.option(
     "-p",
     "--retry-delays",
-    callback=_retry_delays,
+    callback=lambda _context, _option, text: read_retry_delays(text),
     help="Seconds between attempts: a list (1,10,60), exponential:INITIAL,MAX,MULTIPLIER, default, or mqadmin's JSON.",
 )
 @click.option("-i", "--broker-id", type=click.IntRange(0), help="Replica that it reads from.")
@@ -261,7 +265,7 @@ async def reset(
     admin: Admin, group: str, topic: str, to: str, queue: str | None, only_back: bool, as_json: bool
 ) -> None:
     """Have GROUP go on from another place: its members are moved at once."""
-    place = _place(to)
+    place = read_position(to)
     if isinstance(place, int) and queue is None:
         fail(f"--to {to}: an offset belongs to one queue, give it with -q BROKER:NUMBER; a time is 2031-05-01T12:00", 2)
     only = _queue(topic, queue) if queue else None
@@ -333,7 +337,7 @@ async def skip(admin: Admin, group: str, topic: str, as_json: bool) -> None:
 
     Messages in the group's retry topics, and push retries in their delay, still come.
     """
-    await _reset(admin, group, topic, _place("last"), None, True, as_json)
+    await _reset(admin, group, topic, read_position("last"), None, True, as_json)
 
 
 @consumer.command("clone")
@@ -372,7 +376,7 @@ async def where(admin: Admin, group: str, topic: str, as_json: bool) -> None:
     print_table(["client", "broker", "queue", "offset"], rows)
 
 
-def _place(text: str) -> Position:
+def read_position(text: str) -> Position:
     word = text.strip().lower()
     if word in ("first", "last", "now"):
         return Start.FIRST if word == "first" else Start.LAST

@@ -31,7 +31,7 @@ from trimq.errors import BadRequest
 from trimq.message.names import QUARANTINE_GROUP
 from trimq.typed_text import decode
 
-__all__ = ["dlq"]
+__all__ = ["dlq", "letter_fields"]
 
 group_option: Callable[[Any], Any] = click.option("-g", "--group", required=True, help="The consumer group.")
 CAUSE_WIDTH = 60
@@ -61,7 +61,7 @@ async def list_letters(admin: Admin, group: str, only_open: bool, count: int, as
         if not found:
             await _require_group(admin, group)
     if as_json:
-        print_json([_plain(letter) for letter in found])
+        print_json([letter_fields(letter) for letter in found])
         return
     print_table(
         ["broker", "offset", "buried (UTC)", "topic", "id", "tag", "keys", "attempts", "bytes", "redriven", "reason"],
@@ -88,14 +88,14 @@ async def show_letter(admin: Admin, group: str, wanted: str, as_json: bool) -> N
     if as_json:
         print_json(
             {
-                **_plain(letter),
+                **letter_fields(letter),
                 **body_fields(letter.body),
                 "body": _text(letter.body),
                 "properties": dict(letter.properties),
             }
         )
         return
-    for name, value in _plain(letter).items():
+    for name, value in letter_fields(letter).items():
         echo(f"{name}: {value}")
     for name, value in sorted(letter.properties.items()):
         echo(f"  {name} = {value}")
@@ -219,7 +219,7 @@ def _content(text: str) -> bytes:
         return data
 
 
-def _plain(letter: Buried) -> dict[str, object]:
+def letter_fields(letter: Buried) -> dict[str, object]:
     return {
         "id": letter.id,
         "topic": letter.topic,

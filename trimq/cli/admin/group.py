@@ -42,6 +42,7 @@ __all__ = [
     "promote",
     "promote_learner",
     "remove_replica",
+    "replica_rows",
     "require_observed",
     "set_strategy",
     "transfer",
@@ -135,7 +136,7 @@ class ReplicaRow:
 async def list_groups(admin: Admin, group: str | None, as_json: bool) -> None:
     """Replica groups, their replicas, who leads and who lags. Exit status 1 if a replica's state is unknown."""
     views = await admin.replica_groups(group)
-    rows = [row for view in views for row in _rows(view)]
+    rows = [row for view in views for row in replica_rows(view)]
     if as_json:
         print_json([asdict(row) for row in rows])
     else:
@@ -158,7 +159,7 @@ def _print_rows(rows: list[ReplicaRow]) -> None:
             echo(f"{r.group} {r.node}: {r.detail}")
 
 
-def _rows(view: GroupReport) -> list[ReplicaRow]:
+def replica_rows(view: GroupReport) -> list[ReplicaRow]:
     if view.replicas is None:
         return [ReplicaRow(view.name, "?", "?", "", "unknown", 0, 0, None, addr, "", "") for addr in view.addresses]
     leader = view.replicas.get(view.leader) if view.leader else None

@@ -409,7 +409,7 @@ async def schedule_list(admin: Admin, topic: str | None, as_json: bool) -> None:
 async def schedule_cancel(admin: Admin, topic: str, name: str, as_json: bool) -> None:
     """End a schedule. Exit status 1 when there is none of this name."""
     if not await admin.cancel_schedule(topic, name):
-        fail(f"{topic} has no schedule {name}: trimq admin schedule list shows all")
+        fail(f"{topic} has no schedule {name}: trimq schedule list shows all")
     if as_json:
         print_json({"name": name, "cancelled": True})
     else:

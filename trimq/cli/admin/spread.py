@@ -49,7 +49,7 @@ async def spread(
     if queues is not None and queues < has:
         raise BadRequest(
             f"{name} has {has} logical queues, and their number never falls",
-            advice="-g puts them into fewer groups",
+            advice="they can be spread over fewer replica groups",
         )
     clusters = (await admin.session.cluster(cluster)).clusterAddrTable
     if not groups and cluster is None and len(clusters) > 1:
@@ -72,7 +72,7 @@ async def move(admin: Admin, name: str, queue: int, to: str, yes: bool, as_json:
     placement = await Placement.of(admin.session, name)
     placement.check([to])
     if queue not in placement.chains:
-        raise NoRoute(f"{name} has no logical queue {queue}", advice=f"trimq admin topic spread -t {name} lists them")
+        raise NoRoute(f"{name} has no logical queue {queue}", advice=f"trimq topic show {name} lists them")
     await _carry_out(placement, {**placement.owners, queue: to}, yes, as_json)
 
 

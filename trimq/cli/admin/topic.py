@@ -119,7 +119,7 @@ async def update_topic(
     targets = await leaders(admin.session, cluster, broker)
     writable = [name for name in targets if int(perm) & 2 and ":" not in name and name != topic]
     for name in sorted(set(writable) - set(await not_drained(admin.session, writable))):
-        advice = f"run trimq admin group drain -g {name} again before you stop it"
+        advice = f"run trimq broker drain {name} again before you stop it"
         echo(f"warning: {name} is drained, and will take messages of {topic}: {advice}", err=True)
     change = admin.put_topic(
         topic, perm=int(perm), ordered=order, force=hide_unread, cluster=cluster, broker=broker, **settings

@@ -47,7 +47,7 @@ def command() -> None:
 
 
 def _summary(report: GroupReport) -> dict[str, Any]:
-    from trimq.cli.admin.group import _rows
+    from trimq.cli.admin.group import replica_rows
 
     versions = {node: replica.version for node, replica in (report.replicas or {}).items()}
     return {
@@ -66,7 +66,7 @@ def _summary(report: GroupReport) -> dict[str, Any]:
                 "version": versions.get(row.node) or None,
                 "problem": row.detail or None,
             }
-            for row in _rows(report)
+            for row in replica_rows(report)
         ],
     }
 
@@ -274,7 +274,8 @@ def drain(**options: Any) -> None:
     """
     from trimq.cli.admin import spread
 
-    plan_and_apply(spread.drain, f"Drain {options['group']}", **options)
+    loss = "Once they are consumed, the messages of its logical queues cannot be read again."
+    plan_and_apply(spread.drain, f"Drain {options['group']}", loss, **options)
 
 
 @command.command()
@@ -291,14 +292,15 @@ def delete(**options: Any) -> None:
     """
     from trimq.cli.admin import spread
 
-    plan_and_apply(spread.remove, f"Remove {options['group']}", **options)
+    loss = ["Its messages can no longer be read, consumed or not."] * options["force"]
+    plan_and_apply(spread.remove, f"Remove {options['group']}", *loss, **options)
 
 
 @command.command()
 @click.option("-c", "--cluster", help="Needed if the name server has several clusters.")
 @common_options
 def sync(**options: Any) -> None:
-    """Copy missing accounts and settings between replica groups.
+    """Copy missing accounts and settings between groups.
 
     Nothing is overwritten or deleted. All replica groups must be up.
     """

@@ -83,14 +83,16 @@ def confirm_on_cluster(action: str, *consequences: str) -> None:
     confirm(f"{action} on {target()}?", *consequences)
 
 
-def plan_and_apply(command: click.Command, action: str, yes: bool, dry_run: bool, **parameters: object) -> None:
+def plan_and_apply(
+    command: click.Command, action: str, *consequences: str, yes: bool, dry_run: bool, **parameters: object
+) -> None:
     """Run a command of `trimq admin` that prints only its plan without `--yes`; confirm between the two."""
     if dry_run or not (yes or parameters["as_json"]):
         invoke(command, yes=False, **parameters)
     if dry_run:
         return
     if not yes:
-        confirm_on_cluster(action)
+        confirm_on_cluster(action, *consequences)
     invoke(command, yes=True, **parameters)
 
 
@@ -109,10 +111,15 @@ def report(summary: str, outcomes: Sequence[Outcome], as_json: bool) -> None:
         )
         return
     echo(f"{summary} in {', '.join(each.broker for each in outcomes)}")
+    changed_in: dict[str, list[str]] = {}
     for each in outcomes:
-        changes = [f"{key}: {before} -> {now}" for key, (before, now) in each.changes.items() if before != now]
-        for line in filter(None, [each.remark, *changes]):
-            echo(f"  {each.broker}: {line}")
+        if each.remark:
+            echo(f"  {each.broker}: {each.remark}")
+        for key, (before, now) in each.changes.items():
+            if before != now:
+                changed_in.setdefault(f"{key}: {before} -> {now}", []).append(each.broker)
+    for change, brokers in changed_in.items():
+        echo(f"  {change}" + f" (in {', '.join(brokers)})" * (len(brokers) < len(outcomes)))
 
 
 def count(number: int, noun: str) -> str:

@@ -83,7 +83,7 @@ def list_letters(group: str | None, redriven: bool, limit: int | None, namesrv: 
 
 
 def _list_of_group(group: str, redriven: bool, limit: int, namesrv: str, as_json: bool) -> None:
-    from trimq.cli.admin.dlq import _plain
+    from trimq.cli.admin.dlq import letter_fields
 
     async def read(admin: Admin) -> list[Buried]:
         found: list[Buried] = []
@@ -100,7 +100,7 @@ def _list_of_group(group: str, redriven: bool, limit: int, namesrv: str, as_json
 
     letters = call(namesrv, read)
     if as_json:
-        print_json([_plain(each) for each in letters[:limit]])
+        print_json([letter_fields(each) for each in letters[:limit]])
     elif letters:
         rows = [
             [

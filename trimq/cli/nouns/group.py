@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from shlex import quote
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -23,6 +23,7 @@ from trimq.cli.nouns.common import (
 )
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, yes_option
 from trimq.errors import BadRequest
+from trimq.message.names import is_derived
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
@@ -109,7 +110,7 @@ def show(group: str, topic: str, namesrv: str, as_json: bool) -> None:
             "retries": lag.retries,
             "dead_letters": sum(each.open for each in await admin.dead_letter_queues(group)),
             "members": sorted({each.client_id for each in members.members}),
-            "subscriptions": dict(members.subscriptions),
+            "subscriptions": {name: filter for name, filter in members.subscriptions.items() if not is_derived(name)},
             "warnings": list(members.warnings),
             "queues": [
                 {
@@ -119,7 +120,7 @@ def show(group: str, topic: str, namesrv: str, as_json: bool) -> None:
                     "offset": each.consumer_offset,
                     "end": each.end_offset,
                     "lag": each.messages,
-                    "behind_since_ms": each.behind_since_ms or None,
+                    "behind_since_ms": (each.behind_since_ms or None) if each.messages else None,
                 }
                 for each in lag.queues
             ],
@@ -156,7 +157,7 @@ def show(group: str, topic: str, namesrv: str, as_json: bool) -> None:
 
 def _delays(delays: Any) -> str:  # Any: `RetryPolicy.delays`
     """As `--retry-delays` takes them."""
-    if delays is None:
+    if not delays:
         return "default"
     if isinstance(delays, Sequence):
         return ",".join(f"{each:g}" for each in delays)
@@ -200,17 +201,9 @@ def _settings(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _retry_settings(retry_delays: str | None) -> dict[str, object]:
-    from trimq.cli.admin.consumer import _retry_delays
+    from trimq.cli.admin.consumer import read_retry_delays
 
-    return (
-        {}
-        if retry_delays is None
-        else {
-            "groupRetryPolicy": _retry_delays(
-                click.get_current_context(), click.Option(["--retry-delays"]), retry_delays
-            )
-        }
-    )
+    return {} if retry_delays is None else {"groupRetryPolicy": read_retry_delays(retry_delays)}
 
 
 @command.command()
@@ -229,7 +222,7 @@ def create(group: str, max_retries: int | None, retry_delays: str | None, namesr
             raise BadRequest(f"consumer group {group} already exists", advice="see trimq group update")
         return await admin.update_group(group, max_retries=max_retries, settings=settings)
 
-    report(f"created consumer group {group}", call(namesrv, put), as_json)
+    report(f"created consumer group {group}", [replace(each, changes={}) for each in call(namesrv, put)], as_json)
 
 
 @command.command()
@@ -250,7 +243,24 @@ def update(
             group, enabled=enabled, max_retries=max_retries, settings=settings, create=False
         ),
     )
-    report(f"updated consumer group {group}", outcomes, as_json)
+    report(f"updated consumer group {group}", [_reworded(each) for each in outcomes], as_json)
+
+
+def _reworded(outcome: Outcome) -> Outcome:
+    """Changes in the words of `show`, not under RocketMQ's names."""
+    from trimq.wire.body.base import encode_body
+    from trimq.wire.body.retry import GroupRetryPolicy, read_policy
+
+    def delays(stored: object) -> str:
+        return _delays(stored and read_policy(0, GroupRetryPolicy.from_json(encode_body(stored))).delays)
+
+    words: dict[str, tuple[str, Callable[[object], object]]] = {
+        "consumeEnable": ("state", lambda enabled: "active" if enabled else "paused"),
+        "retryMaxTimes": ("max retries", lambda number: number),
+        "groupRetryPolicy": ("retry delays", delays),
+    }
+    changes = {words[key][0]: (words[key][1](old), words[key][1](new)) for key, (old, new) in outcome.changes.items()}
+    return replace(outcome, changes=changes)
 
 
 @command.command()
@@ -277,10 +287,10 @@ def reset(
     Example:
       trimq group reset billing orders --to 2h
     """
-    from trimq.cli.admin.consumer import _place
+    from trimq.cli.admin.consumer import read_position
     from trimq.client.model import Start
 
-    position = _place(to)
+    position = read_position(to)
     if isinstance(position, int) and queue is None:
         fail(f"--to {to} is an offset, which needs --queue; a time is like 2031-05-01T12:00 or 90m", 2)
 

@@ -199,21 +199,33 @@ def create(
 @command.command()
 @_topic
 @click.option("-q", "--queues", type=click.IntRange(1), metavar="N", help="Queues in each replica group.")
+@click.option("--write-queues", type=click.IntRange(1), metavar="N", help="Send to the first N queues only.")
 @click.option("--permission", type=click.Choice(list(PERMISSIONS)), help="What clients may do with it.")
 @broker_option
 @common_options
 def update(
-    topic: str, queues: int | None, permission: str | None, broker: str | None, namesrv: str, as_json: bool
+    topic: str,
+    queues: int | None,
+    write_queues: int | None,
+    permission: str | None,
+    broker: str | None,
+    namesrv: str,
+    as_json: bool,
 ) -> None:
     """Change a topic's number of queues or its permission.
 
-    Another number of queues sends order keys to other queues. Queues that have unread messages are not removed.
+    A different number of queues maps order keys to different queues. To remove queues that have unread messages, lower
+    --write-queues first, and --queues once consumers have emptied them.
     """
-    if queues is None and permission is None:
-        raise click.UsageError("nothing to change: give --queues or --permission")
+    if queues is None and write_queues is None and permission is None:
+        raise click.UsageError("nothing to change: give --queues, --write-queues or --permission")
     perm = None if permission is None else PERMISSIONS[permission]
-    outcomes = call(namesrv, lambda admin: admin.update_topic(topic, queues=queues, perm=perm, broker=broker))
-    report(f"updated topic {topic}", outcomes, as_json)
+
+    async def change(admin: Admin) -> list[Outcome]:
+        await admin.topic_info(topic)
+        return await admin.update_topic(topic, queues=queues, write_queues=write_queues, perm=perm, broker=broker)
+
+    report(f"updated topic {topic}", call(namesrv, change), as_json)
 
 
 @command.command()
