@@ -145,7 +145,7 @@ async def test_topic_list_and_route(read: Read) -> None:
             await call(group.list_groups, namesrv, "other", True)
         await call(topic.topic_route, namesrv, "T", True)
         assert [queues["brokerName"] for queues in read()["queueDatas"]] == ["a", "b"]
-        with pytest.raises(NoRoute, match="updateTopic -t Nope"):
+        with pytest.raises(NoRoute, match=r"Nope does not exist.*trimq topic list"):
             await call(topic.topic_route, namesrv, "Nope", True)
 
 

@@ -287,7 +287,7 @@ def test_a_message_is_sent_to_the_queue_that_is_named(namesrv: str, fresh: Names
     assert (found["id"], found["body"], found["keys"], found["tag"]) == (receipt["id"], "你好", ["k8", "k9"], "red")
     assert run(namesrv, "sendMessage", "-t", topic, "-p", "x").stdout.startswith("stored ")
     wrong = run(namesrv, "sendMessage", "-t", topic, "-p", "x", "-b", "solo", "-i", "3", status=1)
-    assert f"topicStatus -t {topic} shows all" in wrong.stderr
+    assert f"topic show {topic} shows all" in wrong.stderr
     assert "-b BROKER and -i NUMBER" in run(namesrv, "sendMessage", "-t", topic, "-p", "x", "-i", "3", status=2).stderr
 
 
