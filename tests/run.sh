@@ -20,14 +20,28 @@ esac
 
 check() { printf '== %s\n' "$*"; "$@"; }
 
+# Runs two commands side by side, prints their outputs one after the other, and fails if either does.
+together() {
+  local output status=0
+  output=$(mktemp)
+  eval "$2" > "$output" 2>&1 &
+  eval "$1" || status=$?
+  wait $! || status=$?
+  cat "$output"
+  rm -f "$output"
+  return $status
+}
+
+other_platforms() {
+  check mypy --platform darwin --cache-dir .mypy_cache/darwin &&
+    check mypy --platform win32 --cache-dir .mypy_cache/win32 -p trimq.client -p trimq.blocking -m trimq.app -m trimq.outbox \
+      -m trimq.cli.run
+}
+
 if [ "$mode" != interop ]; then
   check ruff format --check .
   check ruff check .
-  check mypy
-  check mypy --platform darwin --cache-dir .mypy_cache/darwin
-  check mypy --platform win32 --cache-dir .mypy_cache/win32 -p trimq.client -p trimq.blocking -m trimq.app -m trimq.outbox \
-    -m trimq.cli.run
-  check lint-imports
+  together 'check mypy && check lint-imports' other_platforms
 fi
 case "$mode" in
   quick) check python -m pytest -q -n auto --maxprocesses 4 --dist worksteal -m "not slow and not interop" "$@" ;;
