@@ -191,6 +191,28 @@ def test_higher_priorities_come_first_also_after_a_requeue(url: str) -> None:
         assert reader.words(4) == [9, 3, 1, "none"]
 
 
+def test_a_recreated_topic_gets_its_priorities_back(url: str, vhost: str, client: blocking.Client, monkeypatch) -> None:
+    monkeypatch.setattr("trimq.celery.topics.RECHECK_S", 0)
+    with make_app(url) as app:
+        app.send_task("note", ["deleted"], priority=1)
+        client.admin.delete_topic(f"{vhost}|celery")
+        client.admin.create_topic(f"{vhost}|celery", queues=10)
+        for priority in (3, 9, 1, 8, 2):
+            app.send_task("note", [priority], priority=priority)
+    with reading(url, prefetch=1) as reader:
+        assert reader.words(5) == [9, 8, 3, 2, 1]
+
+
+def test_logical_queues_take_tasks_but_no_priorities(url: str, vhost: str, broker: BrokerThread) -> None:
+    spread = ["topic", "spread", f"{vhost}|celery", "--queues", "2", "--yes", "-n", broker.namesrv]
+    subprocess.run([sys.executable, "-m", "trimq", *spread], check=True, capture_output=True)
+    with pytest.raises(BadRequest, match=r"the task has a priority, but its topic .* has logical queues"):
+        send(url, "urgent", priority=3)
+    send(url, "plain")
+    with reading(url) as reader:
+        assert reader.words() == ["plain"]
+
+
 def test_purge_includes_tasks_with_an_eta(url: str, vhost: str, client: blocking.Client) -> None:
     send(url, 1, 2, 3)
     send(url, 4, 5, countdown=1000)

@@ -11,7 +11,7 @@ from trimq.client.client import Client
 from trimq.client.connection import refusal
 from trimq.client.requests import BrokerApi
 from trimq.client.routes import DEFAULT_TOPIC, Route
-from trimq.errors import Denied, NoRoute, TrimqError
+from trimq.errors import BadRequest, Denied, NoRoute, TrimqError
 from trimq.wire.body.topic_config import TopicConfig
 from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import Command
@@ -25,8 +25,8 @@ class Topics:
     def __init__(self, mq: Client) -> None:
         self._mq = mq
         self._instance = mq.instance
-        self._prioritised: dict[str, Route] = {}
-        """The route with which each topic was last seen to have priorities."""
+        self._prioritised: dict[str, tuple[Route, float]] = {}
+        """For topics with priorities: the route and time of the last check."""
         self._plain: dict[str, tuple[Route, float, bool]] = {}
         """For topics with several queues: the route and time of the last check, and whether it found no priorities."""
 
@@ -70,9 +70,14 @@ class Topics:
         return not plain
 
     async def prioritise(self, topic: str, levels: int) -> None:
-        """Make it a priority topic with at least so many levels, unless it is one. Raises `Denied`."""
+        """Make it a priority topic with at least so many levels, unless it is one. Raises `Denied`, `BadRequest`."""
         route = await self.ensure(topic)
-        if (seen := self._prioritised.get(topic)) is not None and seen.has_queues_of(route):
+        if route.owners:
+            raise BadRequest(
+                f"the task has a priority, but its topic {topic} has logical queues, which support none",
+                advice="send it without a priority, or to another queue",
+            )
+        if await self._still_has_priorities(topic, route):
             return
         if plain := [group for group in route.groups if not await self._has_priorities(topic, group.name)]:
             queues = max(levels, *(group.read_queues for group in route.groups))
@@ -85,8 +90,20 @@ class Topics:
                     f"the task has a priority, its topic {topic} has none, and this account may not change that",
                     advice=f"trimq admin updateTopic -t '{topic}' -r {queues} -w {queues} -a +message.type=PRIORITY",
                 ) from error
-        self._prioritised[topic] = route
+        self._prioritised[topic] = route, anyio.current_time()
         self._plain.pop(topic, None)
+
+    async def _still_has_priorities(self, topic: str, route: Route) -> bool:
+        """Recheck now and then: a topic that was deleted and recreated as a plain one can have the same route."""
+        seen, at = self._prioritised.get(topic, (None, -inf))
+        if seen is None or not seen.has_queues_of(route):
+            return False
+        if anyio.current_time() - at > RECHECK_S:
+            self._prioritised[topic] = route, anyio.current_time()
+            with anyio.move_on_after(1), suppress(TrimqError):  # a replica group that is down must not stop sends
+                if not all([await self._has_priorities(topic, group.name) for group in route.groups]):
+                    self._prioritised.pop(topic, None)
+        return topic in self._prioritised
 
     async def _has_priorities(self, topic: str, group: str) -> bool:
         response = await self._instance.call(group, Command(code=RequestCode.GET_TOPIC_CONFIG, ext={"topic": topic}))
