@@ -22,21 +22,23 @@ import os
 import signal
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime
 from fnmatch import fnmatchcase
 from functools import partial
 from operator import attrgetter
-from typing import Any, Literal, Self, TypeAlias, TypedDict, TypeVar, Unpack, cast, get_type_hints
+from typing import TYPE_CHECKING, Any, Literal, Self, TypeAlias, TypedDict, TypeVar, Unpack, cast, get_type_hints
 
 import anyio
 import anyio.abc
+import anyio.from_thread
 import sniffio
 
-from trimq.client.bodies import decoder
-from trimq.client.callbacks import as_async
+from trimq.client.bodies import check_decodable
+from trimq.client.callbacks import as_async, refuse_generator
 from trimq.client.client import Client, connect, default_namesrv
 from trimq.client.delivery import check_concurrency
 from trimq.client.mistakes import needs_asyncio
@@ -51,6 +53,9 @@ from trimq.message.allocation import AllocationStrategy
 from trimq.message.names import check_topic
 from trimq.message.retry import RetryPolicy
 
+if TYPE_CHECKING:
+    from trimq import blocking
+
 __all__ = ["App", "CallNext", "HandlerOptions", "Middleware"]
 
 CallNext: TypeAlias = Callable[[Received], Awaitable[object]]
@@ -62,6 +67,10 @@ M = TypeVar("M", bound=Middleware)
 R = TypeVar("R", bound=Callable[[], AsyncIterator[object]])
 
 STOP_POLL_S = 0.1
+
+_Calls: TypeAlias = list[Coroutine[Any, Any, object]]
+_thread_calls: ContextVar[_Calls | None] = ContextVar("thread_calls", default=None)
+"""In the thread of a plain handler: the coroutines that it got from `app.mq`."""
 
 
 class HandlerOptions(TypedDict, total=False):
@@ -122,11 +131,26 @@ class App:
         self._middleware: list[Middleware] = []
         self._resources: list[Callable[[], AbstractAsyncContextManager[object]]] = []
         self._client: Client | None = None
+        self._portal: anyio.from_thread.BlockingPortal | None = None
         self._consumers: list[PopConsumer | PushConsumer] = []
 
     @property
     def mq(self) -> Client:
         """The client, while the application runs."""
+        client, calls = self._running_client(), _thread_calls.get()
+        return client if calls is None else cast(Client, _RecordingClient(client, calls))
+
+    @property
+    def blocking(self) -> blocking.Client:
+        """The same client for threads, such as those of plain `def` handlers and views."""
+        from trimq.blocking.client import Client as BlockingClient
+        from trimq.blocking.portal import Portal
+
+        client = self._running_client()
+        assert self._portal is not None
+        return BlockingClient(client, Portal(self._portal))
+
+    def _running_client(self) -> Client:
         if self._client is None:
             raise RuntimeError("the application does not run: use app.mq in handlers, or in `async with app.open()`")
         return self._client
@@ -160,6 +184,7 @@ class App:
         wanted = shared.pop("filter", EVERYTHING)
 
         def decorate(function: F) -> F:
+            refuse_generator(function)
             requested = _Group(concurrency, pop, retry, shared)
             known = self._groups.setdefault(group, requested)
             if topic in known.handlers or known != requested:
@@ -194,9 +219,9 @@ class App:
     ) -> AsyncIterator[Self]:
         dispatchers = {name: self._dispatcher(group) for name, group in self._groups.items()}
         async with AsyncExitStack() as stack:
-            client = self._client = await stack.enter_async_context(
-                connect(namesrv or self.namesrv, **self._connection)
-            )
+            client = await stack.enter_async_context(connect(namesrv or self.namesrv, **self._connection))
+            self._portal = await stack.enter_async_context(_open_portal())
+            self._client = client
             stack.callback(setattr, self, "_client", None)
             for resource in self._resources:
                 await stack.enter_async_context(resource())
@@ -269,9 +294,10 @@ class App:
             function = group.handlers[topic].function
             arguments = [read(message) for read in readers[topic].positional]
             named = {name: read(message) for name, read in readers[topic].named.items()}
-            if inspect.iscoroutinefunction(function):
-                return await function(*arguments, **named)
-            return await as_async(lambda _: function(*arguments, **named), threads)(None)
+            if not inspect.iscoroutinefunction(function):
+                return await _call_in_thread(partial(function, *arguments, **named), threads)
+            result = await function(*arguments, **named)
+            return await result if inspect.iscoroutine(result) else result
 
         chain: CallNext = call_handler
         for middleware in reversed(self._middleware):
@@ -293,8 +319,65 @@ class App:
         return handle
 
 
-def _call_middleware(middleware: Middleware, call_next: CallNext, message: Received) -> Awaitable[object]:
-    return middleware(message, call_next)
+@asynccontextmanager
+async def _open_portal() -> AsyncIterator[anyio.from_thread.BlockingPortal]:
+    """A portal in a task of its own, because its block would wrap the application's errors in a group."""
+
+    async def serve(task_status: anyio.abc.TaskStatus[anyio.from_thread.BlockingPortal]) -> None:
+        async with anyio.from_thread.BlockingPortal() as portal:
+            task_status.started(portal)
+            await portal.sleep_until_stopped()
+
+    async with open_background() as tasks:
+        yield await tasks.start(serve)
+
+
+# A coroutine that nobody awaits does nothing. Python only warns, and the message would be acknowledged.
+
+
+async def _call_middleware(middleware: Middleware, call_next: CallNext, message: Received) -> object:
+    calls: _Calls = []
+    result = await middleware(message, _recording(call_next, calls))
+    _require_awaited(calls, "a middleware did not await call_next: write `return await call_next(message)`")
+    return result
+
+
+async def _call_in_thread(handler: Callable[[], object], threads: anyio.CapacityLimiter) -> object:
+    def call(calls: _Calls) -> object:
+        _thread_calls.set(calls)  # in the thread's copy of the context
+        return handler()
+
+    calls: _Calls = []
+    result = await as_async(call, threads)(calls)
+    _require_awaited(calls, "a plain `def` handler cannot await app.mq: use app.blocking, or write `async def`")
+    return result
+
+
+class _RecordingClient:
+    """`app.mq` in a handler's thread, where it is correct only with `anyio.from_thread.run`."""
+
+    def __init__(self, client: Client, calls: _Calls) -> None:
+        self._client = client
+        self._calls = calls
+
+    def __getattr__(self, name: str) -> object:
+        found = getattr(self._client, name)
+        return _recording(found, self._calls) if inspect.iscoroutinefunction(found) else found
+
+
+def _recording(function: Callable[..., Any], calls: _Calls) -> Callable[..., Any]:
+    def call(*arguments: object, **named: object) -> object:
+        calls.append(coroutine := function(*arguments, **named))
+        return coroutine
+
+    return call
+
+
+def _require_awaited(calls: _Calls, mistake: str) -> None:
+    if forgotten := [call for call in calls if inspect.getcoroutinestate(call) == inspect.CORO_CREATED]:
+        for call in forgotten:
+            call.close()
+        raise TypeError(mistake)
 
 
 def _declared_topic(group: _Group, message: Received) -> str:
@@ -368,5 +451,5 @@ def _reader(wanted: Any) -> Callable[[Received], object]:  # Any: whatever stand
         return attrgetter("body" if plain is bytes else "text")
     if hasattr(plain, "model_validate_json"):
         wanted = plain
-    decoder(wanted)  # an unsupported type fails at startup
+    check_decodable(wanted)
     return lambda message: message.json(wanted)

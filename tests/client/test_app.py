@@ -11,7 +11,9 @@ import anyio
 import pytest
 
 import trimq
+from trimq import blocking
 from trimq.app import App
+from trimq.errors import BadRequest
 from trimq.standalone import BrokerThread
 
 
@@ -227,3 +229,86 @@ def test_asyncio_in_a_handler_under_trio_names_the_remedy(mq: BrokerThread, capl
 
     anyio.run(main, backend="trio")
     assert 'app.run(backend="asyncio")' in caplog.text
+
+
+@pytest.mark.trimq(raises=TypeError)
+def test_a_call_that_is_never_awaited_does_not_acknowledge_the_message(mq_app) -> None:
+    app = App()
+
+    @app.middleware
+    async def forgetful(message, call_next):
+        call = call_next(message)
+        return call if message.text == "middleware" else await call
+
+    @app.on("plain", group="plain", retry=trimq.RetryPolicy(max_attempts=1))
+    def plain(how: str):
+        if how == "blocking":
+            app.blocking.send("out", how)
+        elif how == "from_thread":
+            anyio.from_thread.run(app.mq.send, "out", how)
+        elif how == "returned":
+            return app.mq.send("out", how)
+        else:
+            app.mq.send("out", how)
+        return None
+
+    @app.on("async", group="async")
+    async def delegate(how: str):
+        return app.mq.send("out", how)
+
+    service = mq_app(app)
+    for how in ("blocking", "from_thread", "returned", "forgotten", "middleware"):
+        service.send("plain", how)
+    service.send("async", "delegated")
+    assert sorted(each.text for each in service.messages("out")) == ["blocking", "delegated", "from_thread", "returned"]
+    reasons = {letter.body: letter.reason for letter in service.dead_letters("plain")}
+    assert "use app.blocking" in reasons.pop(b"forgotten")
+    assert "did not await call_next" in reasons.pop(b"middleware")
+    assert not reasons
+
+
+@pytest.mark.parametrize("backend", ["trio", "asyncio"])
+def test_a_plain_handler_can_send_during_shutdown_and_errors_stay_unwrapped(mq: BrokerThread, backend: str) -> None:
+    app, begun, closing, sent = App(mq.namesrv), threading.Event(), threading.Event(), []
+
+    @app.on("orders", group="billing", start=trimq.Start.FIRST)
+    def bill(order: str) -> None:
+        begun.set()
+        closing.wait(60)
+        sent.append(app.blocking.send("bills", order))
+
+    async def main() -> None:
+        async with app.open():
+            await app.mq.send("orders", "lamps")
+            await anyio.to_thread.run_sync(begun.wait, 60)
+            closing.set()
+            raise KeyError("mine")
+
+    with pytest.raises(KeyError, match="mine"):
+        anyio.run(main, backend=backend)
+    assert len(sent) == 1
+
+
+def test_a_handler_that_could_never_run_is_refused(mq: BrokerThread) -> None:
+    async def generates(message):
+        yield message
+
+    def plain_generates(message):
+        yield message
+
+    async def undecodable(order: threading.Event) -> None: ...
+
+    async def main(handler) -> None:
+        app = App(mq.namesrv)
+        app.on("orders", group="billing")(handler)
+        async with app.open():
+            pass
+
+    with pytest.raises(BadRequest, match="cannot be decoded into Event"):
+        anyio.run(main, undecodable)
+    with blocking.connect(mq.namesrv) as client, client.subscribe("orders", group="billing") as orders:
+        for handler in (generates, functools.partial(plain_generates)):
+            with pytest.raises(BadRequest, match="generator"):
+                anyio.run(main, handler)
+            with pytest.raises(BadRequest, match="generator"):
+                orders.run(handler, timeout=1)

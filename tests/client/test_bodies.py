@@ -41,6 +41,7 @@ class Model(pydantic.BaseModel):
         (Struct("lamp"), Struct),
         (Model(orderId=1), Model),
         ({"all": [Model(orderId=1)]}, dict[str, list[Model]]),
+        ({"a": [1, None]}, dict[str, object]),
         (0, int),
     ],
 )
@@ -88,6 +89,7 @@ def test_through_a_broker(mq) -> None:
             threads.submit(requests.run, answer, timeout=60)
             reply = client.request("orders", Struct("lamp"), timeout=60)
     assert reply.json() == [{"item": "lamp"}, "application/json"]
+    assert reply.content_type == "application/json"
 
 
 @pytest.mark.parametrize(

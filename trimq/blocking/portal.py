@@ -24,6 +24,7 @@ from typing import Any, TypeVar, cast
 import anyio
 from anyio.from_thread import BlockingPortal
 
+from trimq.client.callbacks import refuse_generator
 from trimq.client.mistakes import Block
 from trimq.errors import BadRequest
 
@@ -116,7 +117,8 @@ async def _entered_within(manager: AbstractAsyncContextManager[T], timeout: floa
 
 
 def require_plain(handler: Callable[..., object]) -> None:
-    """Raises `BadRequest` for an async function."""
+    """Raises `BadRequest` for an async function or a generator."""
+    refuse_generator(handler)
     if inspect.iscoroutinefunction(handler):
         raise BadRequest(
             "the handler is an async function, which nobody would await", advice="write `def`, or use trimq.connect"

@@ -10,7 +10,7 @@ import msgspec
 
 from trimq.errors import BadRequest
 
-__all__ = ["CONTENT_TYPE", "JSON", "decoder", "encode"]
+__all__ = ["CONTENT_TYPE", "JSON", "check_decodable", "decoder", "encode"]
 
 CONTENT_TYPE: Final = "contentType"
 """The property that holds a body's media type."""
@@ -24,6 +24,8 @@ def _to_builtin(value: Any) -> object:
 
 
 def _from_builtin(kind: Any, value: object) -> object:
+    if kind is object:
+        return value
     if not _is_pydantic(kind):
         raise NotImplementedError(f"JSON cannot be decoded into {kind!r}")
     return kind.model_validate_json(msgspec.json.encode(value))
@@ -63,3 +65,18 @@ def decoder(kind: Any) -> Callable[[bytes], Any]:
     if hasattr(kind, "__pydantic_validator__"):  # one of pydantic's dataclasses
         return kind.__pydantic_validator__.validate_json  # type: ignore[no-any-return]
     return msgspec.json.Decoder(kind, dec_hook=_from_builtin).decode
+
+
+def check_decodable(kind: Any) -> None:
+    """Raises `BadRequest` for a class that no body can be decoded into."""
+    import msgspec.inspect
+
+    decoder(kind)
+    if kind is object or _is_pydantic(kind) or hasattr(kind, "__pydantic_validator__"):
+        return
+    found = msgspec.inspect.type_info(kind)
+    if isinstance(found, msgspec.inspect.CustomType) and found.cls is kind:
+        raise BadRequest(
+            f"JSON cannot be decoded into {kind.__name__}",
+            advice="make it a dataclass, a TypedDict, or a msgspec or pydantic model",
+        )

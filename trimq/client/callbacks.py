@@ -10,7 +10,9 @@ from typing import TypeVar, cast
 import anyio
 import anyio.to_thread
 
-__all__ = ["as_async", "failure_observers", "report_failure", "report_recovery"]
+from trimq.errors import BadRequest
+
+__all__ = ["as_async", "failure_observers", "refuse_generator", "report_failure", "report_recovery"]
 
 A = TypeVar("A")
 R = TypeVar("R")
@@ -39,6 +41,7 @@ def as_async(
 
     An awaitable result, such as that of `lambda message: handle(message, db)`, is awaited on the loop.
     """
+    refuse_generator(function)
     limiter = anyio.CapacityLimiter(concurrency) if isinstance(concurrency, int) else concurrency
     threads = None if _is_async(function) else limiter
 
@@ -51,6 +54,16 @@ def as_async(
         return cast(R, await result if inspect.isawaitable(result) else result)
 
     return cast(Callable[[A], Awaitable[R]], function) if inspect.iscoroutinefunction(function) else call
+
+
+def refuse_generator(function: Callable[..., object]) -> None:
+    """Raises `BadRequest`: calling a generator function runs none of its code, so its message would be lost."""
+    while isinstance(function, partial):
+        function = function.func
+    if any(
+        inspect.isgeneratorfunction(f) or inspect.isasyncgenfunction(f) for f in (function, type(function).__call__)
+    ):
+        raise BadRequest("the handler is a generator, which nobody would iterate", advice="use `return`, not `yield`")
 
 
 def _is_async(function: Callable[..., object]) -> bool:

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 
 import anyio
 
+from trimq.client.bodies import CONTENT_TYPE
 from trimq.client.connection import Instance, Links
 from trimq.client.encoding import DEFAULT_TOPIC_QUEUES, prepare
 from trimq.client.model import BodyReader, Message, Receipt, Received
@@ -59,6 +60,11 @@ class Reply(BodyReader):
     """Unique id of the reply message."""
     replier: str
     """`ip:port` of who answered, as the broker saw it."""
+
+    @property
+    def content_type(self) -> str | None:
+        """The body's media type, if the sender gave one; `application/json` for an object."""
+        return self.properties.get(CONTENT_TYPE)
 
 
 @dataclass(slots=True)
