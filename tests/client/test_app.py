@@ -312,3 +312,18 @@ def test_a_handler_that_could_never_run_is_refused(mq: BrokerThread) -> None:
                 anyio.run(main, handler)
             with pytest.raises(BadRequest, match="generator"):
                 orders.run(handler, timeout=1)
+
+
+@pytest.mark.trimq(raises=TypeError)
+def test_a_blocking_handler_that_returns_a_coroutine_fails(mq: BrokerThread) -> None:
+    with blocking.connect(mq.namesrv) as client:
+        with client.subscribe("orders", group="billing", max_attempts=1) as orders:
+
+            def wraps_async(message):
+                orders.stop()
+                return anyio.sleep(0)
+
+            client.send("orders", "lamps")
+            orders.run(wraps_async, timeout=60)
+        with client.admin.dead_letters("billing") as letters:
+            assert [letter.error_type for letter in letters.read()] == ["TypeError"]

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Self, Unpack
 import anyio
 import anyio.to_thread
 
-from trimq.blocking.portal import Portal, require_plain
+from trimq.blocking.portal import Portal, call_plain, require_plain
 from trimq.client.delivery import check_concurrency
 from trimq.client.model import Suspend
 from trimq.client.options import DEFAULT_PRODUCER, SendingOptions
@@ -99,7 +99,7 @@ def _run_in_threads(
     limiter = portal.act(partial(anyio.CapacityLimiter, concurrency))
 
     async def in_thread(message: AsyncReceived) -> None:
-        await anyio.to_thread.run_sync(handler, Received(message, portal), limiter=limiter)
+        await anyio.to_thread.run_sync(call_plain, handler, Received(message, portal), limiter=limiter)
 
     async def serve() -> None:
         with anyio.move_on_after(timeout):

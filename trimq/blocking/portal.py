@@ -28,7 +28,7 @@ from trimq.client.callbacks import refuse_generator
 from trimq.client.mistakes import Block
 from trimq.errors import BadRequest
 
-__all__ = ["Portal", "open_portal", "require_plain"]
+__all__ = ["Portal", "call_plain", "open_portal", "require_plain"]
 
 T = TypeVar("T")
 W = TypeVar("W")
@@ -123,6 +123,13 @@ def require_plain(handler: Callable[..., object]) -> None:
         raise BadRequest(
             "the handler is an async function, which nobody would await", advice="write `def`, or use trimq.connect"
         )
+
+
+def call_plain(handler: Callable[[T], object], message: T) -> None:
+    """Raises `TypeError` if the handler only wraps an async function, whose code has then not run."""
+    if inspect.iscoroutine(result := handler(message)):
+        result.close()
+        raise TypeError("the handler returned a coroutine, which nobody would await: write `def`, or use trimq.connect")
 
 
 @contextmanager
