@@ -321,7 +321,7 @@ def test_a_blocking_handler_that_returns_a_coroutine_fails(mq: BrokerThread) -> 
 
             def wraps_async(message):
                 orders.stop()
-                return anyio.sleep(0)
+                return anyio.sleep(1)
 
             client.send("orders", "lamps")
             orders.run(wraps_async, timeout=60)
