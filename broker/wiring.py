@@ -43,10 +43,12 @@ from broker.features.feature import ReplicaContext
 from broker.features.history import History
 from broker.features.joining import InSyncRecorder
 from broker.features.leaderless import Leaderless
+from broker.features.lite.admin import LiteAdmin
+from broker.features.lite.requests import LiteProcessor
 from broker.features.live_config import LiveConfig
 from broker.features.logical_routes import LogicalRoutes
 from broker.features.logical_sends import LogicalSends
-from broker.features.long_poll import HoldTable, LongPolling
+from broker.features.long_poll import HeldRequests, HoldTable, LongPolling
 from broker.features.message_groups import MessageGroups
 from broker.features.offset_resets import OffsetResets
 from broker.features.offsets import OffsetCommits
@@ -57,7 +59,6 @@ from broker.features.pop.peek import PopQuestions
 from broker.features.pop.requests import PopProcessor
 from broker.features.pop.revive import PopRevive
 from broker.features.pop.stranded import StrandedRetries
-from broker.features.pop.waits import PopWaits
 from broker.features.pull import PullProcessor, Redirect
 from broker.features.query import QueryProcessor
 from broker.features.redrive import RedriveMarks
@@ -172,7 +173,7 @@ class Wiring:
             DelayedRetryCounts(self.state, self.store),
         )
         producing = self._producing(replica, peers, reach)
-        consuming = self._consuming(replica, reach, statistics)
+        consuming = self._consuming(replica, peers, reach, statistics)
         parts = self._monitoring(replica, producing, consuming, backlog)
         self._administration(replica, peers, reach, consuming, backlog, statistics, parts)
 
@@ -290,7 +291,9 @@ class Wiring:
             transactions=add(TransactionProcessor(replica, router, add(TransactionChecks(replica, reach)))),
         )
 
-    def _consuming(self, replica: ReplicaContext, reach: ClientReach, statistics: Statistics) -> _Consuming:
+    def _consuming(
+        self, replica: ReplicaContext, peers: Peers, reach: ClientReach, statistics: Statistics
+    ) -> _Consuming:
         add, config, pools, forwarder = self._add, self.config, replica.pools, self.replicator.forwarder
         members = add(GroupMembers(replica, Departures(forwarder, trio.current_time, INHERIT_S)))
         self.admission.leader_term.on_flush.append(members.log_sets)
@@ -315,6 +318,8 @@ class Wiring:
         add(PopQuestions(replica, pops.choosing, add(pops.waits)))
         add(StrandedRetries(replica, revive))
         add(RedriveMarks(replica))
+        lite = add(LiteProcessor(replica, revive, peers))
+        add(LiteAdmin(replica, lite))
         rng = self.env.rng(f"{config.broker_name}/{config.node_id}", "send-back")
         return _Consuming(
             members=members,
@@ -325,7 +330,7 @@ class Wiring:
             requests=add(ConsumerProcessor(replica, members, leases, pending, leaderless)),
             holds=holds,
             pulls=pulls,
-            pop_waits=pops.waits,
+            pop_waits=(pops.waits, add(lite.waits)),
             acks=acks,
             send_back=add(SendBackProcessor(replica, statistics, rng)),
         )
@@ -380,7 +385,7 @@ class Wiring:
         parts: Parts,
     ) -> None:
         add, registration, owners = self._add, self.registration, replica.queues.owners
-        add(TopicAdmin(replica, registration, add(TopicRetention(replica, peers)), owners, backlog))
+        add(TopicAdmin(replica, registration, add(TopicRetention(replica, peers)), owners, backlog, peers))
         add(Moves(replica, owners, backlog, consuming.leases, peers, registration))
         add(DiskReserve(replica, peers))
         add(GroupAdmin(replica, consuming.members))
@@ -408,7 +413,12 @@ class Wiring:
         return routes
 
     def _connect(
-        self, replica: ReplicaContext, dispatcher: Dispatcher, parts: Parts, grpc: GrpcClients, pop_waits: PopWaits
+        self,
+        replica: ReplicaContext,
+        dispatcher: Dispatcher,
+        parts: Parts,
+        grpc: GrpcClients,
+        pop_waits: Sequence[HeldRequests[Any]],
     ) -> Wired:
         """Subscribe every declared hook to its event."""
         components, state = self._components, self.state
@@ -453,6 +463,6 @@ class _Consuming:
     requests: ConsumerProcessor
     holds: HoldTable
     pulls: PullProcessor
-    pop_waits: PopWaits
+    pop_waits: Sequence[HeldRequests[Any]]  # Any: of ordinary and of lite pops
     acks: AckProcessor
     send_back: SendBackProcessor

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from trimq import errors
     from trimq.admin.api import Admin
     from trimq.client.client import Client, connect
+    from trimq.client.lite_consumer import LiteConsumer
     from trimq.client.model import (
         Batch,
         DeadLetter,
@@ -65,6 +66,7 @@ __all__ = [
     "Exponential",
     "InvalidBody",
     "Limits",
+    "LiteConsumer",
     "MachineRoomNearby",
     "Message",
     "Outcome",
@@ -99,6 +101,7 @@ _HOME = {
     "InvalidBody": "trimq.client.model",
     "Message": "trimq.client.model",
     "Outcome": "trimq.client.transactions",
+    "LiteConsumer": "trimq.client.lite_consumer",
     "PopConsumer": "trimq.client.pop_consumer",
     "Producer": "trimq.client.producer",
     "PullConsumer": "trimq.client.pull_consumer",

@@ -234,6 +234,7 @@ def _encode_fields(message: Message) -> str:
         "tag": message.tag,
         "keys": [message.keys] if isinstance(message.keys, str) else list(message.keys),
         "order_key": message.order_key,
+        "lite_topic": message.lite_topic,
         "at": at,
         "delay_level": message.delay_level,
         "properties": {**carried(), **message.properties, **expires},
@@ -505,7 +506,7 @@ class Relay:
             message = row.message
             if message.topic != head.topic:
                 continue
-            pinned = message.order_key or queue.group == LOGICAL_GROUP
+            pinned = message.order_key or message.lite_topic or queue.group == LOGICAL_GROUP
             if self._target(queues, row) != queue if pinned else self._group(queues, row) != queue.group:
                 continue
             size += len(message.body) + 256
@@ -540,8 +541,8 @@ class Relay:
         return None
 
     def _target(self, queues: tuple[Queue, ...], row: _Row) -> Queue:
-        if row.message.order_key:
-            return pick_by_key(queues, row.message.order_key)
+        if key := row.message.order_key or row.message.lite_topic:
+            return pick_by_key(queues, key)
         if queues[0].group == LOGICAL_GROUP:  # the same queue after a restore, so that its owner finds the id
             return queues[zlib.crc32(row.message.id.encode()) % len(queues)]
         group = self._group(queues, row)

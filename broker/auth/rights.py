@@ -22,6 +22,7 @@ from trimq.wire.body.atomic import decode_atomic
 from trimq.wire.body.base import decode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig, SubscriptionGroupList
 from trimq.wire.body.heartbeat import CheckClientRequest, HeartbeatData, LockRequest
+from trimq.wire.body.lite import LiteSubscriptionRequest
 from trimq.wire.body.pop import BatchAckRequest, QueryAssignmentRequest
 from trimq.wire.body.topic_config import CreateTopicList
 from trimq.wire.codes import RequestCode as Code
@@ -210,6 +211,18 @@ CLONE_OFFSETS: Final[Right] = (
 def is_administrative(right: Right) -> bool:
     """Whether requests with this right belong in the audit trail."""
     return right is ADMIN or any(action in MANAGE for need in right for action in need.actions)
+
+
+def _lite_topics(command: Command) -> Iterable[str]:
+    return {each.topic for each in LiteSubscriptionRequest.from_json(command.body).subscriptionSet}
+
+
+def _lite_groups(command: Command) -> Iterable[str]:
+    return {each.group for each in LiteSubscriptionRequest.from_json(command.body).subscriptionSet}
+
+
+SUBSCRIBE_LITE: Final[Right] = (Need(TOPIC, (SUB,), _lite_topics), Need(GROUP, (SUB,), _lite_groups))
+SEE_PARENT: Final[Right] = (Need(TOPIC, SEE, ("parentTopic",)),)
 
 
 def _record_topic(command: Command) -> Iterable[str]:

@@ -14,7 +14,7 @@ of entries. Two tasks per replica, whatever the number of pulls.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Generic, TypeVar
 
@@ -154,6 +154,10 @@ class HeldRequests(Component, Generic[H]):
 
     def take_all(self) -> list[H]:
         return self.take(self._by_key)
+
+    def cancelled(self, link: ReplyTo, opaques: Collection[int]) -> list[int]:
+        """Its client waits for these no more, though the connection lives. Returns those that were held."""
+        return [held.opaque for held in self._release_all([held for held in self.of(link) if held.opaque in opaques])]
 
     @on_connection_closed
     def closed(self, link: ReplyTo) -> None:

@@ -113,6 +113,7 @@ class OffsetCommits(Feature):
         usage, start = self._declared(header.consumer_group, header.topic, reply)
         if header.sys_flag & PullFlag.SUBSCRIPTION:
             usage = Usage("pull", header.subscription, header.expression_type)
+        self._subscriptions.check_unbound(header.consumer_group)
         with suppress(Refused, Overloaded):  # the next pull tries again
             self._subscriptions.observe(header.consumer_group, header.topic, usage, start, spelled=header.subscription)
 

@@ -24,7 +24,7 @@ __all__ = ["Peers"]
 log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 2.0
-_WORD_OF_LEVEL = {2: "accounts", 3: "level-3", 4: "level-4", 5: "level-5"}
+_WORD_OF_LEVEL = {2: "accounts", 3: "level-3", 4: "level-4", 5: "level-5", 6: "level-6"}
 """How a broker says in HELLO that it knows a feature level."""
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from broker.metadata.groups import KEYS, PRIORITY_FACTOR, RETRY_DELAYS, GroupInfo, retry_policy, settings_of
+from broker.metadata.lite import GROUP_ATTRIBUTES
 from broker.metadata.ops import Scalar
 from broker.metadata.state import GroupState
 from broker.metadata.topics import Topic
@@ -13,7 +14,10 @@ from trimq.wire.body.retry import GroupRetryPolicy, read_policy
 from trimq.wire.body.route import DataVersion
 from trimq.wire.body.topic_config import TopicConfig
 
-__all__ = ["data_version", "group_config", "group_scalars", "topic_config"]
+__all__ = ["ATTRIBUTES", "data_version", "group_config", "group_scalars", "topic_config"]
+
+ATTRIBUTES = (PRIORITY_FACTOR, *GROUP_ATTRIBUTES)
+"""Of a consumer group."""
 
 
 def data_version(state: GroupState, replicator: Replicator, since: int | None = None) -> DataVersion:
@@ -41,7 +45,7 @@ def topic_config(info: Topic) -> TopicConfig:
 def group_config(info: GroupInfo) -> SubscriptionGroupConfig:
     settings, policy = settings_of(info.settings), retry_policy(info.settings)
     return SubscriptionGroupConfig(
-        attributes={key: str(value) for key, value in info.settings.items() if key == PRIORITY_FACTOR},
+        attributes={key: str(value) for key, value in info.settings.items() if key in ATTRIBUTES},
         brokerId=settings.broker_id,
         consumeBroadcastEnable=settings.consume_broadcast_enable,
         consumeEnable=settings.consume_enable,
@@ -62,10 +66,11 @@ def group_scalars(config: SubscriptionGroupConfig, known: GroupInfo | None) -> d
     """What the log keeps of a group's configuration: every known key, booleans as 0 or 1. What else it had stays."""
     kept = dict(known.settings) if known is not None else {}
     for change, value in config.attributes.items():
+        name = change.lstrip("+-")
         if change.startswith("-"):
-            kept.pop(change.lstrip("+-"), None)
+            kept.pop(name, None)
         else:
-            kept[change.lstrip("+-")] = int(value)
+            kept[name] = int(value) if name == PRIORITY_FACTOR else value
     if config.groupRetryPolicy:
         policy = read_policy(config.retryMaxTimes, config.groupRetryPolicy)
         kept.pop(RETRY_DELAYS, None)

@@ -24,6 +24,8 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from msgspec import structs
 
 from broker.features.feature import Feature, ReplicaContext
+from broker.grpc.lite import checked_name
+from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
 from broker.queues.keys import KeyRouter, implied_key
 from trimq.errors import BadRequest, RecordError
@@ -61,7 +63,7 @@ log = logging.getLogger(__name__)
 TIME: Final = "TIMER_DELIVER_MS"
 GROUP: Final = properties.SHARDING_KEY
 PRIORITY: Final = properties.PRIORITY
-LITE: Final = "__LITE_TOPIC"
+LITE: Final = properties.LITE_TOPIC
 IMMUNITY: Final = "CHECK_IMMUNITY_TIME_IN_SECONDS"
 TRACE: Final = "TRACE_CONTEXT"
 BORN_HOST: Final = "__BORNHOST"
@@ -106,13 +108,11 @@ def type_of(message: pb.Message) -> int:
     kind = system.message_type or pb.NORMAL
     if kind == pb.NORMAL and requested:
         kind = requested[0]
-    if kind == pb.LITE:
-        raise Refusal(Code.NOT_IMPLEMENTED, "lite topics are not supported: send to a topic of its own")
     if requested not in ([], [kind]) or (kind in kinds and not requested):
         raise Refusal(
             Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
             "a message has one type: a message group makes it FIFO, a delivery time delayed, a priority prioritised,"
-            " and none of these may be transactional",
+            " a lite topic lite, and none of these may be transactional",
         )
     return kind
 
@@ -145,6 +145,8 @@ def properties_of(message: pb.Message, kind: int) -> str:
         if not 0 < len(system.message_group.encode()) < GROUP_BYTES_MAX:
             raise Refusal(Code.ILLEGAL_MESSAGE_GROUP, f"a message group has 1 to {GROUP_BYTES_MAX - 1} bytes")
         found[GROUP] = system.message_group
+    elif kind == pb.LITE:
+        found[LITE] = checked_name(system.lite_topic)
     elif kind == pb.DELAY:
         found[TIME] = str(milliseconds(system.delivery_timestamp))
     elif kind == pb.PRIORITY:
@@ -223,6 +225,8 @@ def received(record: Record, topic: str, into: pb.Message | None = None) -> pb.M
         system.tag = tag
     if group := found.get(GROUP):
         system.message_group = group
+    if LITE in found:
+        system.lite_topic = found[LITE]
     if due := found.get(TIME) or found.get("TIMER_OUT_MS", ""):  # the second one says when it was due
         set_time(system.delivery_timestamp, _number(due, 14))
     if trace := found.get(TRACE):
@@ -248,6 +252,8 @@ def _type_of_record(found: Mapping[str, str]) -> pb.MessageType:
         return pb.TRANSACTION
     if found.get(properties.DELAY) or TIME in found or "TIMER_OUT_MS" in found:
         return pb.DELAY
+    if LITE in found:
+        return pb.LITE
     if GROUP in found:
         return pb.FIFO
     return pb.PRIORITY if PRIORITY in found else pb.NORMAL
@@ -259,6 +265,7 @@ ACCEPTED: Final = {
     "DELAY": (pb.DELAY,),
     "TRANSACTION": (pb.TRANSACTION,),
     "PRIORITY": (pb.PRIORITY,),
+    "LITE": (pb.LITE,),
 }
 """A topic's `message.type` → what it takes. All others take everything."""
 
@@ -273,6 +280,8 @@ _STORED: Final = frozenset(
 
 
 def _check_type(name: str, topic: Topic | None, kind: int) -> None:
+    if kind == pb.LITE and (reason := no_lite_topics(name, topic)):
+        raise Refusal(Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, reason)
     if topic is not None and kind not in ACCEPTED.get(topic.message_type, (kind,)):
         raise Refusal(
             Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE,
@@ -306,6 +315,8 @@ class Sending(Feature):
             _check_type(topic, known, kind)
             raw = properties_of(message, kind)
             key = system.message_group if kind == pb.FIFO else implied_key(known, system.keys)
+            if kind == pb.LITE:
+                key = system.lite_topic
             if kind == pb.FIFO and (queue := self._keys.by_old_rule(topic, system.message_group)) is not None:
                 owner = ""
             elif key is not None:

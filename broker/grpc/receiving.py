@@ -30,9 +30,11 @@ from msgspec import structs
 
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.pop.checks import INVISIBLE_MAX_MS
+from broker.grpc.lite import LiteCalls
 from broker.grpc.messages import milliseconds, received, set_time, timestamp
 from broker.grpc.renewal import KEPT_MS, Renewal, receipt_of
 from broker.metadata.groups import retry_policy, settings_of
+from broker.metadata.lite import bound_topic
 from broker.metadata.ops import key_of
 from broker.queues.delivery import LAST_ATTEMPT_FAILED
 from trimq.grpc import rocketmq_pb2 as pb
@@ -69,7 +71,8 @@ class Assigning(Feature):
         self._note_address(exchange.client, request.endpoints)
         route = yield from self._routing.look_up(exchange, request.topic)
         group = self._state.groups.get(request.group.name)
-        return assignment(route, by_queue=group is not None and settings_of(group.settings).consume_message_orderly)
+        ordered = group is not None and settings_of(group.settings).consume_message_orderly
+        return assignment(route, by_queue=ordered and not bound_topic(group))
 
     def _note_address(self, client: GrpcClient, configured: pb.Endpoints) -> None:
         """A client that found this broker by a name server on the same host reaches both by the same name."""
@@ -119,8 +122,9 @@ INVISIBLE_MIN_MS: Final = 1_000
 class Receiving(Feature):
     """Serves consumers."""
 
-    def __init__(self, replica: ReplicaContext, renewal: Renewal, assigning: Assigning) -> None:
+    def __init__(self, replica: ReplicaContext, renewal: Renewal, assigning: Assigning, lite: LiteCalls) -> None:
         super().__init__(replica)
+        self._lite = lite
         self._assigning = assigning
         self._renewal = renewal
         self._turn = 0
@@ -153,16 +157,22 @@ class Receiving(Feature):
             own_retries=_text(own_retries),
             expanded_max=BODY_MAX,
         )
-        elsewhere = None if request.auto_renew else self._queue_elsewhere(request.message_queue)
-        (response,) = yield [_pop(header if elsewhere is None else structs.replace(header, poll_time=0))]
-        if elsewhere is not None and response.code == ResponseCode.POLLING_TIMEOUT:
-            (response,) = yield [_pop(structs.replace(header, queue_id=elsewhere))]
+        owner = self._config.broker_name
+        if self._lite.is_lite(exchange.client, group):
+            response, owner = yield from self._lite.pop(exchange.client, header, everywhere=not request.auto_renew)
+        else:
+            elsewhere = None if request.auto_renew else self._queue_elsewhere(request.message_queue)
+            (response,) = yield [_pop(header if elsewhere is None else structs.replace(header, poll_time=0))]
+            if elsewhere is not None and response.code == ResponseCode.POLLING_TIMEOUT:
+                (response,) = yield [_pop(structs.replace(header, queue_id=elsewhere))]
         if response.code != ResponseCode.SUCCESS:
             return self._describe(status_of(response))
-        found = read_popped(response.ext, response.body, self._config.broker_name, topic, group)
+        found = read_popped(response.ext, response.body, owner, topic, group)
         if not (found := _with_tags(exchange.client, header, found)):
             return self.nothing()
         exchange.undelivered = [hide_request(group, each.topic, each.handle, 0, release=True) for each in found]
+        if owner != self._config.broker_name:
+            exchange.undelivered = [self._lite.routed(each, group, owner) for each in exchange.undelivered]
         if not requested:
             self._renewal.took(exchange.client, group, found)
         return self._describe(OK, [self._message(each, topic) for each in found])
@@ -211,7 +221,10 @@ class Receiving(Feature):
         if len(request.entries) > ENTRIES_MAX:
             raise Refusal(Code.BAD_REQUEST, f"{len(request.entries)} entries are over the limit of {ENTRIES_MAX}")
         handles = [self._renewal.current(entry.receipt_handle) for entry in request.entries]
-        responses = yield [ack_request(group, real_topic(topic, group, each.retry), each) for each in handles]
+        acks = [ack_request(group, real_topic(topic, group, each.retry), each) for each in handles]
+        if {each.broker for each in handles} != {self._config.broker_name}:
+            acks = [self._lite.routed(ack, group, each.broker) for ack, each in zip(acks, handles, strict=True)]
+        responses = yield acks
         result, statuses = pb.AckMessageResponse(), list(map(status_of, responses))
         for entry, status in zip(request.entries, statuses, strict=True):
             receipt = entry.receipt_handle
@@ -234,7 +247,8 @@ class Receiving(Feature):
             delay_s = replace(policy, delays=policy.delays or BACKOFF_S).delay_after(failures + 1) or 0
             wanted_ms = round(delay_s * 1000) if policy.delays else max(wanted_ms, round(delay_s * 1000))
         place = real_topic(topic, group, handle.retry)
-        (response,) = yield [hide_request(group, place, handle, wanted_ms, release=request.suspend)]
+        hide = hide_request(group, place, handle, wanted_ms, release=request.suspend)
+        (response,) = yield [self._lite.routed(hide, group, handle.broker)]
         if response.code != ResponseCode.SUCCESS:
             return pb.ChangeInvisibleDurationResponse(status=status_of(response))
         self._renewal.settled(request.receipt_handle)
@@ -249,6 +263,7 @@ class Receiving(Feature):
         position = request.receipt_handle.rpartition(" ")[2]
         if not position.isdecimal() or len(position) > 18:
             raise Refusal(Code.INVALID_RECEIPT_HANDLE, "the receipt handle is none that came with a message")
+        self._lite.check_local(group, request.receipt_handle)
         back = SendBackHeader(
             offset=int(position),
             group=group,

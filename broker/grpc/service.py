@@ -17,17 +17,19 @@ from __future__ import annotations
 import hmac
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import sha1
-from typing import Final
+from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from broker.auth.rights import HEARTBEAT, SEND
 from broker.features.feature import Feature, ReplicaContext
-from broker.features.pop.waits import PopWaits
+from broker.features.long_poll import HeldRequests
+from broker.grpc.lite import LiteCalls, unsubscribe_all
 from broker.grpc.messages import ACCEPTED, Sending, received
 from broker.grpc.receiving import Assigning, Receiving
 from broker.grpc.renewal import Renewal
 from broker.log.requests import Refused
 from broker.metadata.groups import retry_policy, settings_of
+from broker.metadata.lite import LiteSettings
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import CallKind, Exchange, GrpcClient, GrpcClients, Steps
 from trimq.grpc.decisions import Decisions, transaction_id
@@ -44,8 +46,8 @@ from trimq.wire.signature import Credentials
 
 __all__ = ["ClientRegistry", "open_calls"]
 
-_ROUTE_TYPES: Final = {**ACCEPTED, "PRIORITY": EVERY_TYPE}
-"""The types that a route names, by `message.type`. Older clients fail at PRIORITY, consumers too."""
+_ROUTE_TYPES: Final = {**ACCEPTED, "PRIORITY": EVERY_TYPE, "LITE": EVERY_TYPE}
+"""The types that a route names, by `message.type`. Older clients fail at PRIORITY and LITE, consumers too."""
 
 
 class ClientRegistry(Feature):
@@ -79,6 +81,7 @@ class ClientRegistry(Feature):
             declared,
             ordered=settings_of(stored).consume_message_orderly,
             policy=retry_policy(stored),
+            lite_quota=LiteSettings.of(stored).quota,
             body_max=self._config.max_message_bytes,
         )
         command = client.encode_command(settings)
@@ -112,7 +115,7 @@ class ClientRegistry(Feature):
 
     def unregister(self, exchange: Exchange, request: pb.NotifyClientTerminationRequest) -> Steps:
         client = exchange.client
-        leaving = _leave_topics(client)
+        leaving = _leave_topics(client) + unsubscribe_all(client)
         if request.group.name:
             leaving.append(_leave(UnregisterClientHeader(client_id=client.id, consumer_group=request.group.name)))
         client.data = None
@@ -177,7 +180,7 @@ def open_calls(
     clients: GrpcClients,
     replica: ReplicaContext,
     serve: Callable[[GrpcClient, Sequence[bytes]], object],
-    waits: PopWaits,
+    waits: Sequence[HeldRequests[Any]],  # Any: of ordinary and of lite pops
     renewal: Renewal,
     address: str,
     on_close: Sequence[Callable[[GrpcClient], None]],
@@ -194,9 +197,10 @@ def open_calls(
 
     routing = Routing(address, types)
     assigning = Assigning(replica, routing, address)
+    lite = LiteCalls(replica)
     sending, receiving, membership = (
         Sending(replica, clients.start),
-        Receiving(replica, renewal, assigning),
+        Receiving(replica, renewal, assigning, lite),
         ClientRegistry(replica, renewal),
     )
     kinds = {
@@ -211,6 +215,7 @@ def open_calls(
         "ReceiveMessage": CallKind(
             pb.ReceiveMessageRequest, pb.ReceiveMessageResponse, receiving.receive, receiving.nothing
         ),
+        "SyncLiteSubscription": CallKind(pb.SyncLiteSubscriptionRequest, pb.SyncLiteSubscriptionResponse, lite.sync),
         "AckMessage": CallKind(pb.AckMessageRequest, pb.AckMessageResponse, receiving.ack),
         "ChangeInvisibleDuration": CallKind(
             pb.ChangeInvisibleDurationRequest, pb.ChangeInvisibleDurationResponse, receiving.change_invisible
@@ -227,7 +232,7 @@ def open_calls(
         serve,
         login=lambda metadata: _login(replica, metadata),
         guarded=lambda: replica.access.on,
-        cancelled=waits.cancelled,
+        cancelled=lambda client, opaques: [opaque for each in waits for opaque in each.cancelled(client, opaques)],
         closed=closed,
     )
 

@@ -52,6 +52,7 @@ __all__ = [
     "FORMAT",
     "LEVEL_4",
     "LEVEL_5",
+    "LEVEL_6",
     "LEVEL_OF",
     "TRIM_LEVEL",
     "Compacted",
@@ -494,6 +495,8 @@ LEVEL_4 = 4
 """Raised when a feature that needs it is first used; docs/upgrade.md lists them."""
 LEVEL_5 = 5
 """Raised by the first pop of a logical queue: an older leader would look its leases up in a physical queue."""
+LEVEL_6 = 6
+"""Raised by the first parent of lite topics: an older leader would move waiting messages to a retry topic."""
 LEVEL_OF: Mapping[int, int] = {
     **dict.fromkeys(_READERS, 1),
     **dict.fromkeys((AccountPut.code, AccountDel.code, Audited.code), ACCOUNTS_LEVEL),

@@ -9,7 +9,7 @@ from typing import Final
 from broker.metadata.topics import LogicalTopic, Topic
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_BYTES, KEEP_TIME
 
-__all__ = ["CONFLICTS", "Use", "change_conflict", "conflict"]
+__all__ = ["CONFLICTS", "Use", "change_conflict", "conflict", "no_lite_topics"]
 
 
 class Use(enum.Enum):
@@ -18,6 +18,7 @@ class Use(enum.Enum):
     COMPACTION = enum.auto()
     LOGICAL_QUEUES = enum.auto()
     PRIORITIES = enum.auto()
+    LITE_TOPICS = enum.auto()
     RETENTION_LIMITS = enum.auto()
     RESIZE = enum.auto()
     """Setting the number of queues of one replica group."""
@@ -49,6 +50,12 @@ CONFLICTS: Final[Mapping[tuple[Use, Use], str]] = {
     ),
     (Use.COMPACTION, Use.SCHEDULE): "is compacted, where a schedule would bring back a key that was changed or deleted",
     (Use.COMPACTION, Use.DRAIN): "is compacted, and its keys live here: copy it, then delete it",
+    (Use.COMPACTION, Use.LITE_TOPICS): "is compacted, which would delete messages from the middle of a lite topic",
+    (Use.LITE_TOPICS, Use.RESIZE): "has lite topics, and each has to stay in its queue: it keeps its number of queues",
+    (
+        Use.LOGICAL_QUEUES,
+        Use.LITE_TOPICS,
+    ): "has logical queues, which would move without their lite subscriptions",
     (Use.LOGICAL_QUEUES, Use.PRIORITIES): (
         "has logical queues, which lie in different replica groups: priorities are queues that one group compares"
     ),
@@ -72,6 +79,11 @@ def conflict(topic: Topic, use: Use) -> str:
     return ""
 
 
+def no_lite_topics(name: str, topic: Topic | None) -> str:
+    """The reason why a topic, which may not exist, is no parent of lite topics; "" if it is one."""
+    return "" if topic is not None and topic.lite else f"{name} has no lite topics: they need +message.type=LITE"
+
+
 def change_conflict(known: Topic | None, wanted: Topic) -> str:
     """The reason why a topic cannot be created as, or changed to, `wanted`; "" if it can.
 
@@ -85,6 +97,8 @@ def change_conflict(known: Topic | None, wanted: Topic) -> str:
         )
     elif known.compacted != (wanted.op.attributes.get(CLEANUP_POLICY) == COMPACTION):
         return f"{CLEANUP_POLICY} is an unchangeable attribute: create another topic, or delete {known.name} first"
+    elif known.lite and not wanted.lite:
+        return f"{known.name} has lite topics, so its message.type stays LITE: create another topic, or delete it first"
     else:
         added = [kind for kind in _kinds(wanted) if kind not in _kinds(known)]
         if (wanted.read_queues, wanted.write_queues) != (known.read_queues, known.write_queues):
@@ -99,5 +113,7 @@ def _kinds(topic: Topic) -> Iterator[Use]:
         yield Use.LOGICAL_QUEUES
     if topic.message_type == "PRIORITY":
         yield Use.PRIORITIES
+    if topic.message_type == "LITE":
+        yield Use.LITE_TOPICS
     if any(topic.limits):
         yield Use.RETENTION_LIMITS

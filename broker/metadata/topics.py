@@ -22,6 +22,7 @@ from broker.metadata.ops import CompactedTopicPut, LogicalTopicPut, TopicPut, ke
 from broker.metadata.queue_mapping import QueueMapping, uid_of
 from broker.metadata.retention_limits import RetentionLimits
 from trimq.message import names, properties
+from trimq.message.lite import EXPIRATION
 from trimq.message.record import Record, RecordHead
 from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION
 
@@ -63,6 +64,10 @@ class Topic:
     compacted: bool
     prioritised: bool
     """Each queue holds one priority, the last queue the highest."""
+    lite: bool
+    """It is the parent of lite topics (`broker.queues.lite`)."""
+    lite_expiration_ms: int
+    """The time without a message after which one of those expires; 0: never."""
     limits: RetentionLimits
     read_count: int
     """The number of readable queues, as clients number them."""
@@ -181,7 +186,7 @@ def topic_of(op: TopicPut) -> Topic:
     """The topic that an op describes. Never raises: the op may come from the log of any earlier version."""
     message_type = op.attributes.get(MESSAGE_TYPE, "")
     compacted = isinstance(op, CompactedTopicPut)
-    attributes = op.attributes
+    attributes, minutes = op.attributes, op.attributes.get(EXPIRATION, "")
     if attributes.get(CLEANUP_POLICY) == COMPACTION and not compacted:
         attributes = {**attributes, CLEANUP_POLICY: "DELETE"}
     common: dict[str, Any] = {  # Any: the fields of `Topic`
@@ -196,6 +201,8 @@ def topic_of(op: TopicPut) -> Topic:
         "attributes": attributes,
         "message_type": message_type,
         "compacted": compacted,
+        "lite": message_type == "LITE" and type(op) is TopicPut,
+        "lite_expiration_ms": int(minutes) * 60_000 if minutes.isdecimal() and len(minutes) < 9 else 0,
         "holds_copies": names.is_reserved(op.name) or op.name.startswith(names.RETRY_PREFIX),
         "limits": RetentionLimits.stored(op.attributes),
     }

@@ -18,6 +18,7 @@ from msgspec import structs
 from broker.hooks import Component, leader_task, on_term_end
 from broker.log.requests import Refused
 from broker.metadata.groups import PATTERNS_MAX, SINCE, GroupInfo, patterns_of
+from broker.metadata.lite import bound_topic
 from broker.metadata.ops import Op, key_of, tid_of
 from broker.metadata.retry_topics import pop_retries
 from broker.metadata.subscriptions import Subscription
@@ -28,11 +29,12 @@ from trimq.wire.codes import ResponseCode
 if TYPE_CHECKING:
     from broker.config import BrokerConfig
     from broker.log.admission import Admission
+    from broker.metadata.state import GroupState
     from broker.metadata.tables import Tables
     from broker.metadata.topics import Topic
     from broker.queues.resolver import Queues
 
-__all__ = ["SubscriptionRegistry", "Usage"]
+__all__ = ["SubscriptionRegistry", "Usage", "check_binding"]
 
 FLUSH_S: Final = 1.0
 OPS_MAX: Final = 64
@@ -163,10 +165,19 @@ class SubscriptionRegistry(Component):
 
         `spelled` is the expression in the member's requests, if it leaves the filter to its heartbeats.
         """
+        self.check_unbound(group)
         if self._is_tracked(group, topic) and not self.ensure(group, topic, usage, start):
             self._changed[self._admission.ensure_group(group).gid, topic] = usage
             self._wake.set()
         self._observed.setdefault(group, {})[topic] = usage if spelled is None else usage._replace(expression=spelled)
+
+    def check_unbound(self, group: str) -> None:
+        """Raise `Refused` for an ordinary consumer of a group that consumes lite topics: it would break their order."""
+        if parent := bound_topic(self._tables.groups.get(group)):
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"consumer group {group} consumes the lite topics of {parent}: use a lite consumer, or another group",
+            )
 
     def forget(self, group: str) -> None:
         """A member's heartbeat changed: observe the group's next requests again."""
@@ -299,6 +310,21 @@ class SubscriptionRegistry(Component):
         if known.since_ms <= merged.since_ms:
             return None
         return Usage(known.mode, known.expression, known.expression_type).applied_to(merged).op(group.gid, record.topic)
+
+
+def check_binding(state: GroupState, group: GroupInfo, topic: str) -> None:
+    """Raise `Refused` unless a group may be bound to the lite topics of this parent, or with "" stay unbound."""
+    bound = bound_topic(group)
+    if topic == bound:
+        return
+    others = {*state.tables.subscriptions.topics(group.gid)} - {topic}
+    if bound:
+        reason = f"is bound to the lite topics of {bound}"
+    elif others or pop_retries(state.tables, group.name, topic) is not None:
+        reason = f"is an ordinary consumer of {min(others, default=topic)}"
+    else:
+        return
+    raise Refused(ResponseCode.INVALID_PARAMETER, f"consumer group {group.name} {reason}: use another, or delete it")
 
 
 def _by_number(ends: dict[int, int]) -> tuple[int, ...]:

@@ -96,6 +96,8 @@ REFUSALS: Mapping[int, str] = MappingProxyType(
         2002: _COLD,
         2003: _COLD,
         2004: _COLD,
+        200072: "lite topics are acknowledged like other pops, with 200051",
+        200073: _TO_CLIENTS,
         200056: "what is popped is in the log, so nothing is to be exported or rolled back",
     }
 )

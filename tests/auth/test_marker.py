@@ -133,6 +133,7 @@ def grpc_requests(topic: str, group: str, position: int) -> dict[str, Any]:
         "AckMessage": pb.AckMessageRequest(**named, entries=[pb.AckMessageEntry(receipt_handle=handle)]),
         "ChangeInvisibleDuration": pb.ChangeInvisibleDurationRequest(**named, receipt_handle=handle),
         "ForwardMessageToDeadLetterQueue": pb.ForwardMessageToDeadLetterQueueRequest(**named, receipt_handle=handle),
+        "SyncLiteSubscription": pb.SyncLiteSubscriptionRequest(**named, lite_topic_set=["*"]),
         "ReceiveMessage": receive,
         "NotifyClientTermination": pb.NotifyClientTerminationRequest(group=named["group"]),
     }

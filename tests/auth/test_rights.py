@@ -54,6 +54,8 @@ BODIES = {
     Code.UPDATE_AND_CREATE_TOPIC_LIST: b'{"topicConfigList": [{"topicName": "t"}]}',
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: b'{"groupName": "g"}',
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: b'{"groupConfigList": [{"groupName": "g"}]}',
+    Code.LITE_SUBSCRIPTION_CTL:
+        b'{"subscriptionSet": [{"action": "PARTIAL_ADD", "clientId": "c", "group": "g", "topic": "t"}]}',
     Code.SEND_ATOMIC: encode_atomic([AtomicMessage("t", 0, 0, 0, b"", b"x")]),
     Code.HEART_BEAT: HeartbeatData(
         clientID="c", consumerDataSet=[ConsumerData(groupName="g", subscriptionDataSet=[SubscriptionData.of("t")])]
@@ -74,6 +76,7 @@ def fields(code: int, user: str) -> dict[str, str]:
     named = {field: NAMES[need.kind] for need in needs for field in need.names}
     own = {Code.AUTH_GET_USER: {"username": user}, Code.AUTH_GET_ACL: {"subject": f"User:{user}"}}
     own |= {each: {"topic": NAMES[TOPIC]} for each in (Code.ACK_MESSAGE, Code.CHANGE_MESSAGE_INVISIBLETIME)}
+    own[Code.RELAY_LITE_REQUEST] = own[Code.ACK_MESSAGE]
     return named | own.get(Code(code), {}) if code in RIGHTS else {}
 
 

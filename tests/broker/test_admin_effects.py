@@ -84,6 +84,12 @@ OF_LOGICAL_QUEUES = {
 }  # fmt: skip
 """They need several groups: `test_logical_queues.py`."""
 
+OF_LITE_TOPICS = {
+    Code.GET_BROKER_LITE_INFO, Code.GET_PARENT_TOPIC_INFO, Code.GET_LITE_TOPIC_INFO, Code.GET_LITE_CLIENT_INFO,
+    Code.GET_LITE_GROUP_INFO, Code.TRIGGER_LITE_DISPATCH,
+}  # fmt: skip
+"""They change no table: `tests/spec/test_lite_topics.py`."""
+
 ALREADY_SO = {Code.CLEAN_EXPIRED_CONSUMEQUEUE, Code.CLEAN_UNUSED_TOPIC}
 """What they ask for is always so; the answer says it."""
 
@@ -180,7 +186,7 @@ async def test_expired_segments_go_when_the_operator_says_so_at_any_hour(autojum
     ("setting", "named"),
     [
         ({"attributes": {"+priority.factor": "101"}}, "priority.factor"),
-        ({"attributes": {"+lite.bind.topic": "T"}}, "lite.bind.topic"),
+        ({"attributes": {"+lite.sub.client.max.event.cnt": "9"}}, "lite.sub.client.max.event.cnt"),
         ({"groupRetryPolicy": {"type": "LINEAR"}}, "retry policy"),
         ({"retryQueueNums": 70_000}, "retryQueueNums"),
     ],
@@ -208,7 +214,12 @@ CATALOG = {Code.GET_CATALOG, Code.MERGE_CATALOG}
 """`tests/broker/test_catalog.py`."""
 
 
-OF_OPERATORS = ("broker.features.admin.", "broker.features.catalog", "broker.features.retention")
+OF_OPERATORS = (
+    "broker.features.admin.",
+    "broker.features.catalog",
+    "broker.features.retention",
+    "broker.features.lite.admin",
+)
 
 
 def test_every_code_of_operators_is_listed_here() -> None:
@@ -219,6 +230,7 @@ def test_every_code_of_operators_is_listed_here() -> None:
         *REFUSED_HERE,
         *ALREADY_SO,
         *OF_LOGICAL_QUEUES,
+        *OF_LITE_TOPICS,
         *LOOKS,
         *ACCOUNTS,
         *CATALOG,

@@ -16,7 +16,7 @@ MOVE_PROTOCOL = (
     "features/logical_sends.py",
     "features/transit.py",
 )
-KIND_ATTRIBUTES = {"compacted", "prioritised", "logical", "is_logical", "mapping"}
+KIND_ATTRIBUTES = {"compacted", "prioritised", "lite", "logical", "is_logical", "mapping"}
 KIND_CLASSES = {"LogicalTopic", "LogicalTopicPut", "CompactedTopicPut"}
 STRING_METHODS = {"startswith", "removeprefix", "partition", "split"}
 

@@ -249,5 +249,6 @@ def test_every_command_tells_the_truth(form: str, tmp_path: Path, monkeypatch: p
 def test_no_command_is_left_out() -> None:
     names = [path for path, found in commands(admin) if not isinstance(found, click.Group)]
     names = [path for path in names if path[0] not in ("group", "topic", "diverged")]  # these need several brokers
+    names = [path for path in names if not re.search("Lite|Parent", path[0])]  # see tests/spec/test_lite_topics.py
     requested = {tuple(step.line.split()[:count]) for step in STEPS for count in (1, 2)}
     assert not set(names) - requested

@@ -57,6 +57,12 @@ NAME_SERVER_ONLY = {
 """Name servers have no accounts: they show routes to everybody and accept changes from their own machine."""
 
 WHOLE_CLUSTER = {
+    "admin getBrokerLiteInfo": "",
+    "admin getParentTopicInfo": "-p P",
+    "admin getLiteTopicInfo": "-p P -l a",
+    "admin getLiteClientInfo": "-p P -g lite -c someone",
+    "admin getLiteGroupInfo": "-p P -g lite",
+    "admin triggerLiteDispatch": "-p P -g lite",
     "doctor": "",
     "backup": "{folder}/new",
     "consume": "T --no-follow",
@@ -260,6 +266,8 @@ def lines(*tables: Mapping[str, str]) -> list[str]:
 async def prepare(site: Site, folder: Path) -> dict[str, object]:
     """Create what the command lines refer to, and return the values of their placeholders."""
     await site.succeed("admin topic spread -t L -q 2 --yes")
+    await site.succeed("admin updateTopic -t P -r 1 -w 1 -a +message.type=LITE")
+    await site.succeed("admin updateSubGroup -g lite --attributes +lite.bind.topic=P")
     await site.add_accounts()
     for line in (
         "account add other",

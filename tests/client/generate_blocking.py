@@ -185,6 +185,8 @@ class Generator:
         taken = {node.name for node in ast.parse(head).body[0].body if isinstance(node, Function)}
         members = []
         for base in bases_of(cls):
+            if head.startswith(f"class {cls.__name__}({base.__name__}):"):
+                break  # it inherits the rest
             found = list(self.members(base, cls, taken))
             members += [text for _, text in found]
             taken |= {name for name, _ in found}

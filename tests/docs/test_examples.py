@@ -32,6 +32,7 @@ PAGES = [
     "docs/client.md",
     "docs/admin.md",
     "docs/compaction.md",
+    "docs/lite-topics.md",
     "docs/time-to-live.md",
     "docs/extensions.md",
     "docs/frameworks.md",

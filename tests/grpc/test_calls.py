@@ -208,7 +208,7 @@ def test_settings_are_answered_in_the_language_of_the_client(client):
     ("declared", "code"),
     [
         ({"message_type": pb.FIFO}, Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE),
-        ({"message_type": pb.LITE, "lite_topic": "a"}, Code.NOT_IMPLEMENTED),
+        ({"message_type": pb.LITE, "lite_topic": "a"}, Code.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE),
         ({"tag": "a|b"}, Code.ILLEGAL_MESSAGE_TAG),
         ({"message_group": "g" * 64}, Code.ILLEGAL_MESSAGE_GROUP),
         ({"body_digest": {"type": pb.MD5, "checksum": "00"}}, Code.MESSAGE_CORRUPTED),
@@ -235,7 +235,7 @@ def test_a_send_that_is_repeated_after_its_answer_is_stored_once(client):
 
 def test_a_call_that_is_not_served_says_so(client):
     with pytest.raises(grpc.RpcError) as refused:
-        client.channel.unary_unary("/apache.rocketmq.v2.MessagingService/SyncLiteSubscription")(b"", timeout=5)
+        client.channel.unary_unary("/apache.rocketmq.v2.MessagingService/PullMessage")(b"", timeout=5)
     assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 

@@ -218,18 +218,22 @@ COMMANDS: tuple[Command, ...] = (
     ),
     Command("exportMetadataInRocksDB -p {dir} -t topics", r"", TOOL_ONLY, "reads a RocksDB folder", only="client5"),
     Command("dumpCompactionLog -f {dir}/none", r"", TOOL_ONLY, "reads a file of a compacted topic", only="client5"),
-    # lite topics and timer engines
-    *(
-        Command(line, r"not supported|broker-a\W+error", REFUSED, "there are no lite topics", only="client55")
-        for line in (
-            "getBrokerLiteInfo -b {b}",
-            "getParentTopicInfo -p {t}",
-            "getLiteTopicInfo -p {t} -l lite",
-            "getLiteClientInfo -p {t} -g {g} -c {client}",
-            "getLiteGroupInfo -p {t} -g {g}",
-            "triggerLiteDispatch -p {t} -g {g}",
-        )
+    # lite topics
+    Command("updateTopic -c {c} -t parent -a +message.type=LITE", r"create topic to \S+ success", only="client55"),
+    Command("updateSubGroup -c {c} -g lite --attributes +lite.bind.topic=parent", r"success", only="client55"),
+    Command("getBrokerLiteInfo -b {b} -d", r"trimq[\s\S]*parent", only="client55"),
+    Command("getParentTopicInfo -p parent", r"broker-a\s+-1\s+0\s+0\s+1", only="client55"),
+    Command(
+        "getLiteTopicInfo -p parent -l none",
+        r"broker-a\s+0\s+0",
+        DIFFERS,
+        "offsets are those of the parent's queue",
+        only="client55",
     ),
+    Command("getLiteClientInfo -p parent -g lite -c nobody", r"broker-a\s+N/A", only="client55"),
+    Command("getLiteGroupInfo -p parent -g lite", r"Total Lag Count: 0", only="client55"),
+    Command("triggerLiteDispatch -p parent -g lite", r"broker-a\s+dispatched", only="client55"),
+    # timer engines
     Command("switchTimerEngine -b {b} -e F", r"not supported", REFUSED, "there is one timer engine", only="client55"),
     # accounts, last of all: from here on everybody has to log in, and the tool does
     Command("createUser -b {b} -u rootroot -p s3cret-of-root -t Super", r"create user to \S+ success", only="client5"),

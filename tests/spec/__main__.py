@@ -13,13 +13,14 @@ from functools import partial
 
 from tests.spec.planted import PLANTED
 from tests.spec.program import explore, replay, shrink
-from tests.spec.steps import STEPS
+from tests.spec.steps import LITE_STEPS, STEPS
 
 
 def _one(options: argparse.Namespace, seed: int) -> tuple[str, Counter[str], float, float]:
     patch = PLANTED[options.plant].patch if options.plant else nullcontext
     began = time.process_time()
-    result = explore(seed, options.steps, patch, print if options.verbose and options.no_shrink else None)
+    log = print if options.verbose and options.no_shrink else None
+    result = explore(seed, options.steps, patch, log, lite=options.lite)
     cpu_s, report = time.process_time() - began, ""
     if result.violation is not None and options.no_shrink:
         report = f"seed {seed}: {result.violation}"
@@ -38,6 +39,7 @@ def main() -> int:
     parser.add_argument("--steps", type=int, default=50, help="steps in each program")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--plant", choices=sorted(PLANTED), help="run with this bug planted")
+    parser.add_argument("--lite", action="store_true", help="programs with lite topics")
     parser.add_argument("--no-shrink", action="store_true", help="report a difference without a minimal program")
     parser.add_argument("--verbose", action="store_true", help="print steps, deliveries and warnings")
     options = parser.parse_args()
@@ -52,7 +54,7 @@ def main() -> int:
             if report:
                 differences += 1
                 print(report, flush=True)
-    print(", ".join(f"{kind.__name__} {steps[kind.__name__]}" for kind in STEPS))
+    print(", ".join(f"{kind.__name__} {steps[kind.__name__]}" for kind in STEPS | LITE_STEPS))
     print(
         f"{len(seeds)} programs, {steps.total()} steps, {simulated_s / 3600:.1f} simulated hours,"
         f" {cpu_s / len(seeds):.2f} s of CPU each: {differences} differences"

@@ -142,8 +142,8 @@ class Deployment:
             stack.enter_context(redirect_stderr(stderr))
             stack.enter_context(patch.object(os, "environ", {"NAMESRV_ADDR": NAMESRV, **login}))
             stack.enter_context(patch.object(TrioNetwork, "connect", self.sim.clients().connect))
+            stack.enter_context(patch.object(trimq, "connect", connect))  # first: it is loaded lazily, from the next
             stack.enter_context(patch.object(trimq.client.client, "connect", connect))
-            stack.enter_context(patch.object(trimq, "connect", connect))
             try:
                 with patch.object(trio, "run", deferred.append):
                     main.main([str(word) for word in words], "trimq", standalone_mode=False)

@@ -11,7 +11,7 @@ import trio
 import trimq
 from tests.spec.deployment import Deployment
 from tests.spec.grpc_calls import GrpcCaller, GrpcChannel
-from tests.spec.model import GRPC, MAX_ATTEMPTS, ORDERED, PUSH, Model, Subscription
+from tests.spec.model import GRPC, LITE, MAX_ATTEMPTS, ORDERED, PUSH, Model, Subscription
 from trimq.errors import TrimqError
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.status import Code
@@ -61,6 +61,10 @@ class Member:
     async def commit(self) -> None:
         """Make the cluster's offsets current."""
 
+    async def change(self, name: str, subscribed: bool, start: str | None = None) -> None:
+        """Subscribe to a lite topic, or unsubscribe."""
+        raise NotImplementedError
+
     async def wait_for_burials(self) -> None:
         """Wait until the messages whose last attempt has failed are dead letters."""
 
@@ -92,8 +96,17 @@ class LibraryMember(Member):
             with suppress(TrimqError):
                 await self._consumer.commit()
 
+    async def change(self, name: str, subscribed: bool, start: str | None = None) -> None:
+        if subscribed:
+            await self._consumer.subscribe(name, start=start and trimq.Start(start))
+        else:
+            await self._consumer.unsubscribe(name)
+
     def _open(self, mq: trimq.Client) -> Any:
         sub = self._sub
+        if sub.mode in LITE:
+            limits = {"invisible": INVISIBLE_S, "max_attempts": MAX_ATTEMPTS}
+            return mq.lite(sub.source, group=sub.group, lite_topics=sorted(sub.lite_topics), **limits)
         options = {
             "group": sub.group,
             "start": trimq.Start(sub.start),
@@ -153,13 +166,30 @@ class GrpcMember(Member):
         while trio.current_time() < self._quiet_at:  # noqa: ASYNC110  (it may be moved meanwhile)
             await trio.sleep_until(self._quiet_at)
 
+    def _caller(self) -> GrpcCaller:
+        return GrpcCaller(self._network, self._host, "worker" if self._deployment.setup.accounts else "")
+
+    async def change(self, name: str, subscribed: bool, start: str | None = None) -> None:
+        option = start and pb.OffsetOption(policy=pb.OffsetOption.MIN if start == "first" else pb.OffsetOption.MAX)
+        client, action = self._caller(), pb.PARTIAL_ADD if subscribed else pb.PARTIAL_REMOVE
+        for queue in {each.broker.name: each for each in await client.route(self._sub.source, pb.READ)}.values():
+            async with client.channel(queue) as channel:
+                await self._sync(channel, action, [name], option)
+
+    async def _sync(self, channel: GrpcChannel, action: int, names: list[str], option: Any = None) -> None:
+        target = {"group": pb.Resource(name=self._sub.group), "topic": pb.Resource(name=self._sub.source)}
+        request = pb.SyncLiteSubscriptionRequest(**target, action=action, lite_topic_set=names, offset_option=option)
+        await channel.call("SyncLiteSubscription", request)
+
     async def _consume(self, task_status: trio.TaskStatus[None]) -> None:
-        client = GrpcCaller(self._network, self._host, "worker" if self._deployment.setup.accounts else "")
+        client = self._caller()
         polled: set[str] = set()
 
         async def poll(queue: pb.MessageQueue) -> None:
             with suppress(TrimqError):
                 async with client.channel(queue) as channel:
+                    if self._sub.mode in LITE:
+                        await self._sync(channel, pb.COMPLETE_ADD, sorted(self._sub.lite_topics))
                     while True:
                         await self._receive(channel, queue)
             polled.remove(queue.broker.name)
@@ -199,7 +229,13 @@ class GrpcMember(Member):
             await channel.call("AckMessage", pb.AckMessageRequest(**target, entries=[pb.AckMessageEntry(**receipt)]))
         elif action == "reject":
             request = pb.ForwardMessageToDeadLetterQueueRequest(**target, **receipt)
-            await channel.call("ForwardMessageToDeadLetterQueue", request)
+            if self._sub.mode not in LITE:
+                await channel.call("ForwardMessageToDeadLetterQueue", request)
+                return
+            client, owner = self._caller(), system.receipt_handle.split()[5]  # it may have been relayed
+            queues = [each for each in await client.route(self._sub.source, pb.READ) if each.broker.name == owner]
+            async with client.channel(queues[0]) as direct:
+                await direct.call("ForwardMessageToDeadLetterQueue", request)
         else:
             request = pb.ChangeInvisibleDurationRequest(**target, **receipt)
             request.invisible_duration.seconds, request.suspend = 1, action == "release"

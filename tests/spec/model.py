@@ -25,10 +25,13 @@ TIMER_LAG_S = 3.0
 FORWARDED_POP_S = 10.0
 RESET_S = 60.0
 
-ORDERED = ("ordered", "pop-ordered", "grpc-fifo")
+LITE = ("lite", "grpc-lite")
+LITE_TOPICS = ("k1", "k2")
+"""In a topic of kind "lite", a message's key is its lite topic."""
+ORDERED = ("ordered", "pop-ordered", "grpc-fifo", *LITE)
 PUSH = ("push", "ordered", "broadcast")
 """Modes that commit offsets periodically and retry some messages in memory."""
-GRPC = ("grpc", "grpc-fifo")
+GRPC = ("grpc", "grpc-fifo", "grpc-lite")
 
 
 class Violation(AssertionError):
@@ -128,13 +131,20 @@ class Subscription:
     """Letters that were redriven after their topic was deleted. They count as lag, and only a push member gets them."""
     unconfirmed: bool = False
     """Its topic was recreated and no member has read the new one, so the cluster may know no start for it."""
+    lite_topics: set[str] = field(default_factory=lambda: set(LITE_TOPICS))
+    """Those that a lite member subscribes to. The group is owed the others too, and gets them when it subscribes."""
+    arriving: set[int] = field(default_factory=set)
+    """Messages that may have been on their way to the member when it unsubscribed."""
 
     @property
     def online(self) -> bool:
         return self.online_since is not None
 
     def reads(self, topic: Topic) -> bool:
-        return fnmatchcase(topic.name, self.source)
+        return fnmatchcase(topic.name, self.source) and (self.mode not in LITE or topic.kind == "lite")
+
+    def wants(self, message: Message) -> bool:
+        return self.mode not in LITE or message.key in self.lite_topics
 
     def tolerate(self, numbers: Iterable[int], until: float = inf) -> None:
         for number in numbers:
@@ -239,6 +249,8 @@ class Model:
         message.topic.messages.append(message)
         for sub in self._readers(message.topic):
             self._offer(sub, message)
+        for sub in self.subscriptions.values():  # its parent was recreated as another kind while a member ran
+            sub.skipped += sub.source == message.topic.name and not sub.reads(message.topic)
 
     def confirm(self, message: Message) -> None:
         """The send succeeded."""
@@ -263,14 +275,14 @@ class Model:
     def join(self, group: str, source: str, tag: str | None, start: str, mode: str) -> Subscription:
         sub = self.subscriptions.get(group)
         if sub is None:
-            sub = self.subscriptions[group] = Subscription(group, source, tag, start)
+            sub = self.subscriptions[group] = Subscription(group, source, tag, start, mode if mode in LITE else "push")
             for topic in filter(sub.reads, self.topics.values()):
                 # RocketMQ's rule (docs/protocol.md, 3.6): a pop reads a young queue from its first message.
                 by_age = start == "last" and mode not in PUSH and source == topic.name
                 self._start(sub, topic, "first" if by_age else start)
                 if by_age and not topic.young:
                     sub.forgive([number for number, debt in sub.owed.items() if debt.message.due < self.now() + 1])
-        elif sub.unconfirmed and mode in GRPC:  # gRPC cannot ask for the first message
+        elif sub.unconfirmed and mode in GRPC and mode not in LITE:  # gRPC cannot ask for the first message
             sub.forgive(sub.owed)
         if sub.unconfirmed and sub.start == "last":
             sub.forgive(number for number, debt in sub.owed.items() if debt.message.due < self.now() + 1)
@@ -303,6 +315,26 @@ class Model:
         if sub.mode == "broadcast":
             del self.subscriptions[group]
 
+    def toggle_lite_topic(self, sub: Subscription, name: str) -> None:
+        sub.lite_topics ^= {name}
+        sub.arriving |= {*sub.owed, *sub.tolerated} if sub.online else set()
+
+    def seek(self, sub: Subscription, name: str, to: str) -> None:
+        """Move the group to one end of a lite topic."""
+        for message in self.topics[sub.source].messages:
+            if message.key == name:
+                if not self._visible(message) or (message.number in sub.owed and sub.wants(message)):
+                    sub.tolerate([message.number])
+                if message.due < self.now() + 1:
+                    debt = sub.owed.pop(message.number, None)
+                    if debt and (debt.redriven or not debt.in_order):
+                        sub.tolerate([message.number])
+                    if to == "first":
+                        self._offer(sub, message)
+                    if to == "first" and message.dropped:
+                        sub.forgive([message.number])
+        sub.lite_topics.add(name)
+
     def reset(self, group: str, name: str, to: str) -> None:
         """Move the group to one end of the topic. Retries that are waiting may still arrive."""
         sub, topic = self.subscriptions[group], self.topics[name]
@@ -326,7 +358,7 @@ class Model:
                 sub.tolerate([message.number])
 
     def _offer(self, sub: Subscription, message: Message) -> None:
-        if message.tombstone or sub.tag not in (None, message.tag):
+        if message.tombstone or sub.tag not in (None, message.tag) or (sub.mode in LITE and message.key is None):
             sub.skipped += 1
             return
         if message.irregular:
@@ -357,6 +389,8 @@ class Model:
             if message.topic.deleted:
                 raise Violation("deleted", f"{group} got {message}, whose topic was deleted")
             raise Violation("duplicate" if number in sub.handled else "not owed", f"{group} got {message}")
+        if not sub.wants(message) and number not in sub.arriving:
+            raise Violation("not subscribed", f"{group} got {message} of the lite topic {message.key}")
         sub.unconfirmed &= message.topic.deleted
         sub.handled.append(number)
         sub.uncommitted.append(number)
@@ -413,6 +447,8 @@ class Model:
 
     def lag(self, sub: Subscription) -> tuple[int, int]:
         """The lowest and the highest correct lag."""
+        if sub.online and len(sub.lite_topics) < len(LITE_TOPICS):  # what it tolerates may wait for a subscriber too
+            return 0, len(sub.owed) + 2 * len(sub.tolerated) + sub.stranded
         if sub.online:
             return 0, len(self.pending(sub)) + sub.stranded
         certain = [d for d in self.pending(sub) if self._visible(d.message) and not self.may_be_dead(d)]
@@ -495,6 +531,8 @@ class Model:
 
     def _resume_at_offsets(self, sub: Subscription) -> None:
         """An offset stays below the oldest message in flight, so that one and all after it come again."""
+        if sub.mode in LITE and sub.owed:  # it may have finished later messages of other lite topics
+            sub.tolerate(sub.handled)
         if sub.tolerated or any(debt.seen or debt.highest > 1 or not debt.in_order for debt in sub.owed.values()):
             sub.tolerate([*sub.handled, *sub.owed])
 

@@ -14,9 +14,9 @@ from pathlib import Path
 import trio
 
 from tests.spec.deployment import Deployment, Setup, simulated_tools
-from tests.spec.model import Violation
+from tests.spec.model import LITE, Violation
 from tests.spec.stage import GROUPS, Stage
-from tests.spec.steps import STEPS, CheckLag, Finish, Step
+from tests.spec.steps import LITE_STEPS, STEPS, CheckLag, CreateParent, Finish, JoinLite, Step
 from trimq.errors import first_cause
 from trimq.sim import Simulation, run_simulation
 
@@ -58,19 +58,27 @@ def replay(program: Program, patch: Patch = nullcontext, log: Callable[[str], No
 
 
 def explore(
-    seed: int, length: int = 50, patch: Patch = nullcontext, log: Callable[[str], None] | None = None
+    seed: int,
+    length: int = 50,
+    patch: Patch = nullcontext,
+    log: Callable[[str], None] | None = None,
+    *,
+    lite: bool = False,
 ) -> Result:
-    """Run the random program of a seed."""
+    """Run the random program of a seed; with `lite`, one that has lite topics too."""
     rng = random.Random(f"{seed}/program")
     setup = Setup(nodes=rng.choice((1, 1, 1, 3)), accounts=rng.random() < 0.2, tiered=rng.random() < 0.1)
-    return _run(Program((), setup, seed), lambda stage: _draw(rng, stage, length), patch, log)
+    return _run(Program((), setup, seed), lambda stage: _draw(rng, stage, length, lite), patch, log)
 
 
-def _draw(rng: random.Random, stage: Stage, length: int) -> Iterator[Step]:
+def _draw(rng: random.Random, stage: Stage, length: int, lite: bool) -> Iterator[Step]:
     """Each program favours some kinds of steps and omits some rare ones, so that rare combinations come up."""
-    weights = [weight * rng.choice((1, 1, 2) if weight > 10 else (0, 1, 1, 3)) for weight in STEPS.values()]
+    kinds = STEPS | LITE_STEPS if lite else STEPS
+    if lite:
+        yield from (CreateParent(queues=rng.choice((1, 2))), JoinLite(mode=rng.choice(LITE)))
+    weights = [weight * rng.choice((1, 1, 2) if weight > 10 else (0, 1, 1, 3)) for weight in kinds.values()]
     while length:
-        (kind,) = rng.choices(list(STEPS), weights)
+        (kind,) = rng.choices(list(kinds), weights)
         for step in (kind.draw(rng) for _ in range(8)):
             if step.enabled(stage):
                 length -= 1

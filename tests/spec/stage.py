@@ -10,7 +10,7 @@ import trio
 import trimq
 from tests.spec.deployment import SECRET, Deployment, OpenBlock, Output, open_sender
 from tests.spec.members import Member, member_of
-from tests.spec.model import GRPC, MAX_ATTEMPTS, Message, Model, Subscription, Violation
+from tests.spec.model import GRPC, LITE, MAX_ATTEMPTS, Message, Model, Subscription, Violation
 from trimq.errors import TrimqError
 
 TOPICS = ("orders", "eu_orders", "eu_refunds")
@@ -33,6 +33,7 @@ class Stage:
         """Ids of the messages whose commit the application has left to the check. It has forgotten all others."""
         self.fifo: dict[str, bool] = {}
         """The consumer groups that were configured for gRPC, and whether as ordered."""
+        self._routes_changed_at = 0.0
         self._nursery = deployment.sim.nursery
         self._clients: dict[str, OpenBlock] = {}
 
@@ -80,6 +81,7 @@ class Stage:
 
     async def routes_changed(self) -> None:
         await trio.sleep(0.1)  # until the name server has them
+        self._routes_changed_at = trio.current_time()
         if fresh := self._clients.pop("fresh", None):
             await fresh.close()
 
@@ -111,10 +113,17 @@ class Stage:
         return member
 
     async def rejoin(self, sub: Subscription) -> None:
-        if not sub.online and self.can_join(sub.source):
+        if not sub.online and self.can_join(sub.source, sub.mode):
             await self.join(sub.group, sub.source, sub.tag, sub.start, sub.mode)
 
-    def can_join(self, source: str) -> bool:
+    async def leave_if_stale(self, sub: Subscription) -> None:
+        """A member tells only the replica groups that it knows of when its lite topics change."""
+        if sub.online and sub.online_since < self._routes_changed_at:
+            await self.leave(sub.group)
+
+    def can_join(self, source: str, mode: str) -> bool:
+        if mode in LITE:
+            return source in self.model.topics and self.model.topics[source].kind == "lite"
         return "*" in source or source in self.model.topics
 
     async def leave(self, group: str) -> None:
@@ -143,7 +152,7 @@ class Stage:
         async def difference() -> str:
             if any(map(self.model.may_be_dead, self.model.pending(sub))):
                 await self.letters_difference(sub)
-            missing = self.model.pending(sub)
+            missing = [debt for debt in self.model.pending(sub) if sub.wants(debt.message)]
             return f"{sub.group} never got {', '.join(str(debt.message) for debt in missing)}" if missing else ""
 
         await self.eventually("lost", difference)

@@ -22,7 +22,7 @@ import trio
 import trimq
 from tests.spec.deployment import SEGMENT_BYTES, open_table
 from tests.spec.grpc_calls import GrpcCaller
-from tests.spec.model import GRPC, RETENTION_S, TIMER_LAG_S, Message, Subscription, Topic, Violation
+from tests.spec.model import GRPC, LITE, LITE_TOPICS, RETENTION_S, TIMER_LAG_S, Message, Subscription, Topic, Violation
 from tests.spec.stage import GROUPS, TOPICS, Stage
 from trimq import outbox
 from trimq.errors import SendUnknown, TrimqError
@@ -31,6 +31,8 @@ from trimq.sim.cluster import CLIENT_PORT, START_MS
 
 STEPS: dict[type[Step], float] = {}
 """Each kind of step, and how often it is drawn."""
+LITE_STEPS: dict[type[Step], float] = {}
+"""Further kinds, for the programs with lite topics."""
 
 
 class Step:
@@ -50,11 +52,11 @@ class Step:
         return f"{type(self).__name__}({', '.join(given)})"
 
 
-def step(weight: float) -> Callable[[type], type]:
+def step(weight: float, table: dict[type[Step], float] = STEPS) -> Callable[[type], type]:
     def register(cls: type) -> type:
         made = dataclass(frozen=True, repr=False, kw_only=True)(cls)
         if weight:
-            STEPS[made] = weight
+            table[made] = weight
         return made
 
     return register
@@ -112,7 +114,11 @@ class CreateTopic(Step):
             placement = [word for group in groups for word in ("-g", group)]
             await stage.run("admin", "topic", "spread", "-t", self.topic, "-q", self.queues, *placement, "--yes")
         else:
-            kinds = {"priority": self.kind == "priority", "compacted": self.kind == "compacted"}
+            kinds = {
+                "priority": self.kind == "priority",
+                "compacted": self.kind == "compacted",
+                "lite": self.kind == "lite",
+            }
             await (await stage.operator()).admin.create_topic(self.topic, queues=self.queues, groups=groups, **kinds)
         await stage.routes_changed()
         if self.kind == "limited":
@@ -147,7 +153,9 @@ class RecreateTopic(CreateTopic):
 
 @step(2)
 class AddQueues(OnTopic):
-    """One more queue; a plain topic also spreads to all replica groups. A compacted topic's keys must stay put."""
+    """One more queue; a plain topic also spreads to all replica groups. A compacted topic's keys must stay put,
+    and a topic with lite topics only spreads.
+    """
 
     def suits(self, topic: Topic, stage: Stage) -> bool:
         return topic.queues < 4
@@ -159,6 +167,9 @@ class AddQueues(OnTopic):
                 await admin.create_topic(self.topic, queues=topic.queues, groups=_open_groups(stage), compacted=True)
             except TrimqError:
                 pass
+        elif topic.kind == "lite":
+            topic.layout += 1
+            await admin.create_topic(self.topic, queues=topic.queues, groups=_open_groups(stage), lite=True)
         else:
             topic.queues += 1
             topic.layout += 1
@@ -258,7 +269,7 @@ def _encode(message: Message, **more: Any) -> trimq.Message:
         body=b"" if message.tombstone else b"%d" % message.number,
         tag=message.tag,
         keys=[message.key] if message.key else [],
-        order_key=message.key,
+        **{"lite_topic" if message.topic.kind == "lite" else "order_key": message.key},
         properties={"text": message.text} if message.text else {},
         **more,
     )
@@ -397,13 +408,16 @@ class SendByGrpc(Sending):
     """The entry of the route that the client picks."""
 
     async def run(self, stage: Stage) -> None:
-        message = self.message(stage)
+        lite = stage.model.topics[self.topic].kind == "lite"
+        message = self.message(stage, **{"key": self.key or "k1"} if lite else {})
         request = pb.Message(topic=pb.Resource(name=self.topic), body=b"%d" % message.number)
         system = request.system_properties
         system.message_id, system.tag = f"{message.number:032X}", message.tag
         if message.text:
             request.user_properties["text"] = message.text
-        if message.key:
+        if lite:
+            system.lite_topic, system.message_type = message.key, pb.LITE
+        elif message.key:
             system.message_group, system.message_type = message.key, pb.FIFO
             system.keys.append(message.key)
         if message.topic.kind == "priority":
@@ -466,16 +480,84 @@ class Join(Step):
     def resolve(self, stage: Stage) -> tuple[str, str, str | None, str, str]:
         sub = stage.model.subscriptions.get(self.group)
         if sub is not None:
-            return self.group, sub.source, sub.tag, sub.start, sub.mode if self.keep_mode else self.mode
+            return (
+                self.group,
+                sub.source,
+                sub.tag,
+                sub.start,
+                sub.mode if self.keep_mode or sub.mode in LITE else self.mode,
+            )
         mode = "broadcast" if self.group == "screens" else self.mode
         return self.group, self.source, self.tag, "last" if mode in GRPC else self.start, mode
 
     def enabled(self, stage: Stage) -> bool:
         _, source, _, _, mode = self.resolve(stage)
-        return self.group not in stage.members and stage.can_join(source) and not (mode in GRPC and "*" in source)
+        return self.group not in stage.members and stage.can_join(source, mode) and not (mode in GRPC and "*" in source)
 
     async def run(self, stage: Stage) -> None:
         await stage.join(*self.resolve(stage))
+
+
+@step(4, LITE_STEPS)
+class CreateParent(CreateTopic):
+    kind: str = one_of("lite")
+
+
+@step(2, LITE_STEPS)
+class RecreateParent(RecreateTopic):
+    kind: str = one_of("lite")
+
+
+@step(12, LITE_STEPS)
+class JoinLite(Step):
+    """Start a member that consumes lite topics. Its group does so for good."""
+
+    group: str = one_of(*GROUPS[:-1])
+    mode: str = one_of(*LITE)
+    source: str = one_of(*TOPICS)
+
+    def enabled(self, stage: Stage) -> bool:
+        sub = stage.model.subscriptions.get(self.group)
+        fits = sub is None or (sub.mode in LITE and sub.source == self.source and not sub.online)
+        return fits and stage.can_join(self.source, self.mode)
+
+    async def run(self, stage: Stage) -> None:
+        await stage.join(self.group, self.source, None, "first", self.mode)
+
+
+@step(6, LITE_STEPS)
+class ToggleLiteTopic(OnGroup):
+    """Unsubscribe from a lite topic, or subscribe again."""
+
+    name: str = one_of(*LITE_TOPICS)
+
+    def suits(self, sub: Subscription, stage: Stage) -> bool:
+        return sub.mode in LITE and stage.can_join(sub.source, sub.mode)
+
+    async def run(self, stage: Stage) -> None:
+        sub = stage.model.subscriptions[self.group]
+        await stage.leave_if_stale(sub)
+        stage.model.toggle_lite_topic(sub, self.name)
+        if sub.online:
+            await stage.members[self.group].change(self.name, self.name in sub.lite_topics)
+
+
+@step(4, LITE_STEPS)
+class SeekLiteTopic(ToggleLiteTopic):
+    to: str = one_of("first", "last")
+
+    def suits(self, sub: Subscription, stage: Stage) -> bool:
+        return super().suits(sub, stage) and sub.online
+
+    async def run(self, stage: Stage) -> None:
+        sub = stage.model.subscriptions[self.group]
+        await stage.leave_if_stale(sub)
+        await stage.rejoin(sub)
+        await stage.settle(sub)
+        await trio.sleep(0.1)
+        await stage.members[self.group].wait_for_burials()
+        stage.model.seek(sub, self.name, self.to)
+        await stage.members[self.group].change(self.name, True, self.to)
 
 
 @step(4)
@@ -507,7 +589,7 @@ class Crash(OnGroup):
     """The member dies. If the group is offline, one starts, takes a message, and dies with it."""
 
     def suits(self, sub: Subscription, stage: Stage) -> bool:
-        return sub.online or (stage.can_join(sub.source) and not sub.unconfirmed)
+        return sub.online or (stage.can_join(sub.source, sub.mode) and not sub.unconfirmed)
 
     async def run(self, stage: Stage) -> None:
         sub = stage.model.subscriptions[self.group]
@@ -814,6 +896,10 @@ class Finish(Step):
     async def run(self, stage: Stage) -> None:
         model = stage.model
         for sub in list(model.subscriptions.values()):
+            await stage.rejoin(sub)
+            for name in sorted({*LITE_TOPICS} - sub.lite_topics):
+                if (again := ToggleLiteTopic(group=sub.group, name=name)).enabled(stage):
+                    await again.run(stage)
             await stage.rejoin(sub)
         await Settle().run(stage)
         await trio.sleep(2.5)

@@ -7,8 +7,9 @@ from tests.spec.program import explore
 
 @pytest.mark.slow
 @pytest.mark.computes
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(24))
 def test_the_cluster_agrees_with_the_model(seed: int) -> None:
-    result = explore(seed)
-    assert result.violation is None, f"to shrink it: python -m tests.spec --first {seed} --seeds 1"
+    lite = seed >= 20
+    result = explore(seed, lite=lite)
+    assert result.violation is None, f"to shrink it: python -m tests.spec --first {seed} --seeds 1{' --lite' * lite}"
     assert len(result.program.steps) > 50

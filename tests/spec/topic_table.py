@@ -35,6 +35,7 @@ KINDS = {
     "compacted": "`create_topic(name, compacted=True)`: it keeps the [newest message of each key](compaction.md)",
     "priority": "`create_topic(name, priority=True)`: each queue holds one [priority](client.md#priority)",
     "limited": "`trimq topic retention` on a plain topic: old messages are deleted, read or not",
+    "lite": "`create_topic(name, lite=True)`: it is the parent of [lite topics](lite-topics.md)",
 }
 
 
@@ -85,7 +86,7 @@ REFUSALS = [
         "A logical queue keeps its number and its offsets for good. To shrink, use fewer replica groups.",
     ),
     ExpectedRefusal(
-        ("plain", "compacted", "priority", "limited"),
+        ("plain", "compacted", "priority", "limited", "lite"),
         ("move a queue to another replica group",),
         "has plain queues",
         "Clients name these queues by their replica group. Queues that move are what makes a topic logical.",
@@ -101,6 +102,24 @@ REFUSALS = [
         ("limit age or size", "purge"),
         "keeps each key until it is deleted",
         "A compacted topic keeps each key until it is deleted. Delete keys, or the topic.",
+    ),
+    ExpectedRefusal(
+        ("lite",),
+        ("add queues", "remove queues"),
+        "each has to stay in its queue",
+        "A lite topic is ordered within one queue. Another number of queues would send it elsewhere.",
+    ),
+    ExpectedRefusal(
+        ("lite",),
+        ("send by gRPC with a message group",),
+        "takes LITE messages only",
+        "gRPC checks a message against its topic's type, and the lite topic takes the place of the message group.",
+    ),
+    ExpectedRefusal(
+        ("plain", "logical", "compacted", "priority", "limited"),
+        ("consume lite topics",),
+        "has no lite topics",
+        "Only a topic of the type `LITE` has them.",
     ),
 ]
 
@@ -125,7 +144,11 @@ class Trial:
             await self.admin("topicRetention", "--age", "1d")
 
     async def declare(self, queues: int) -> None:
-        kinds = {"priority": self.kind == "priority", "compacted": self.kind == "compacted"}
+        kinds = {
+            "priority": self.kind == "priority",
+            "compacted": self.kind == "compacted",
+            "lite": self.kind == "lite",
+        }
         await self.mq.admin.create_topic(self.topic, queues=queues, **kinds)
 
     async def admin(self, *words: object) -> str:
@@ -251,7 +274,8 @@ async def _(trial: Trial) -> None:
 
 @operation("send by gRPC")
 async def _(trial: Trial) -> None:
-    await trial.send_by_grpc(**{"priority": 1, "message_type": pb.PRIORITY} if trial.kind == "priority" else {})
+    typed = {"priority": {"priority": 1, "message_type": pb.PRIORITY}, "lite": {"lite_topic": "k"}}
+    await trial.send_by_grpc(**typed.get(trial.kind, {}))
 
 
 @operation("send by gRPC with a message group")
@@ -278,6 +302,13 @@ operation("subscribe with an SQL filter")(lambda trial: trial.consume(filter=tri
 operation("pop")(lambda trial: trial.consume("pop"))
 operation("pop in order")(lambda trial: trial.consume("pop", ordered=True))
 operation("pop by wildcard")(lambda trial: trial.consume("pop", topic=f"{trial.topic}*"))
+
+
+@operation("consume lite topics")
+async def _(trial: Trial) -> None:
+    await trial.send(lite_topic="k")
+    async with trial.mq.lite(trial.topic, group=f"of-{trial.topic}", lite_topics="k") as consumer:
+        assert await (await anext(consumer)).ack()
 
 
 @operation("receive by gRPC")

@@ -84,8 +84,8 @@ class HistoryAdmin(AdminBase):
 
     async def set_schedule(self, message: Message, name: str, cron: str, zone: str = "UTC") -> Schedule:
         """Create or replace a schedule; see `Client.repeat`."""
-        if is_postponed(message) or message.order_key:
-            raise BadRequest("a repeating message has neither a delay nor an order_key")
+        if is_postponed(message) or message.order_key or message.lite_topic:
+            raise BadRequest("a repeating message has neither a delay nor an order_key or lite_topic")
         topic, routes = check_topic(message.topic), self._instance.routes
         outgoing = prepare(message, BODY_BYTES_MAX + 1)
         if await routes.refresh(topic) is None:

@@ -186,12 +186,14 @@ class TopicAdmin(AdminBase):
         groups: Sequence[str] | None = None,
         priority: bool = False,
         compacted: bool = False,
+        lite: bool = False,
     ) -> Topic:
         """Create a topic with `queues` queues on each replica group, or change it to that; `groups`: only on these.
 
         `priority`: its queues hold the priorities 0 to `queues` - 1, and pop consumers get the highest first.
         `compacted`: it keeps the newest message of each key for good (`Client.table`). Its queues never change: once
         it has messages, it stays in its replica groups.
+        `lite`: it is the parent of lite topics (`Client.lite`), and keeps its number of queues.
 
         Returns once every group has it; the name server shows it within a moment. Raises the error of the first group
         that refused; calling again is harmless.
@@ -213,7 +215,13 @@ class TopicAdmin(AdminBase):
                     advice="copy it to a new topic",
                 )
             chosen = sorted(kept.intersection(chosen))
-        attributes = {"+message.type=PRIORITY": priority, f"+{CLEANUP_POLICY}={COMPACTION}": compacted}
+        if lite and priority:
+            raise BadRequest("a topic has either priorities or lite topics")
+        attributes = {
+            "+message.type=PRIORITY": priority,
+            "+message.type=LITE": lite,
+            f"+{CLEANUP_POLICY}={COMPACTION}": compacted,
+        }
         header = CreateTopicHeader(
             topic=name,
             read_queue_nums=queues,

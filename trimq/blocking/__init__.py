@@ -30,6 +30,7 @@ from typing import TYPE_CHECKING, Unpack
 
 from trimq.blocking.client import (
     Client,
+    LiteConsumer,
     PopConsumer,
     Producer,
     PullConsumer,
@@ -95,6 +96,7 @@ __all__ = [
     "Exponential",
     "InvalidBody",
     "Limits",
+    "LiteConsumer",
     "MachineRoomNearby",
     "Message",
     "Outcome",

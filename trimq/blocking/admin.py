@@ -59,6 +59,7 @@ class Admin:
         groups: Sequence[str] | None = None,
         priority: bool = False,
         compacted: bool = False,
+        lite: bool = False,
         timeout: float | None = None,
     ) -> Topic:
         """Create a topic with `queues` queues on each replica group, or change it to that; `groups`: only on these.
@@ -66,13 +67,20 @@ class Admin:
         `priority`: its queues hold the priorities 0 to `queues` - 1, and pop consumers get the highest first.
         `compacted`: it keeps the newest message of each key for good (`Client.table`). Its queues never change: once
         it has messages, it stays in its replica groups.
+        `lite`: it is the parent of lite topics (`Client.lite`), and keeps its number of queues.
 
         Returns once every group has it; the name server shows it within a moment. Raises the error of the first group
         that refused; calling again is harmless.
         """
         return self._portal.call(
             partial(
-                self._inner.create_topic, name, queues=queues, groups=groups, priority=priority, compacted=compacted
+                self._inner.create_topic,
+                name,
+                queues=queues,
+                groups=groups,
+                priority=priority,
+                compacted=compacted,
+                lite=lite,
             ),
             timeout,
         )

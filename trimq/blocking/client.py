@@ -34,6 +34,7 @@ from datetime import datetime, timedelta
 from typing import Any, Literal, overload
 
 from trimq.client.client import Client as AsyncClient
+from trimq.client.lite_consumer import LiteConsumer as AsyncLiteConsumer
 from trimq.client.mistakes import explains_missing_body
 from trimq.client.model import (
     EVERYTHING,
@@ -266,6 +267,31 @@ class Client:
             PopConsumer,
             timeout,
             "pop",
+        )
+
+    def lite(
+        self,
+        topic: str,
+        *,
+        group: str,
+        lite_topics: str | Sequence[str] = (),
+        invisible: float = 60.0,
+        max_attempts: int = DEFAULT_ATTEMPTS,
+        timeout: float | None = None,
+    ) -> AbstractContextManager[LiteConsumer]:
+        """Consume lite topics: channels of one topic, each in order, chosen while the consumer runs.
+
+        Needs trimq's brokers.
+
+        Options as `trimq.Client.lite`.
+        """
+        return self._portal.open(
+            self._inner.lite(
+                topic, group=group, lite_topics=lite_topics, invisible=invisible, max_attempts=max_attempts
+            ),
+            LiteConsumer,
+            timeout,
+            "lite",
         )
 
     def pull(self, group: str | None = None, *, timeout: float | None = None) -> AbstractContextManager[PullConsumer]:
@@ -538,6 +564,11 @@ class Received:
         return self._inner.order_key
 
     @property
+    def lite_topic(self) -> str | None:
+        """Its channel in a topic that was created with `lite=True` (`Client.lite`). It also serves as the order key."""
+        return self._inner.lite_topic
+
+    @property
     def delay(self) -> timedelta | None:
         """Deliver it so long after the broker took it, to the millisecond (RocketMQ: from 5.0 on)."""
         return self._inner.delay
@@ -770,6 +801,32 @@ class PopConsumer:
     def stop(self) -> None:
         """No new messages from here on; iterations end."""
         self._portal.act(self._inner.stop)
+
+
+class LiteConsumer(PopConsumer):
+    """See `trimq.LiteConsumer`."""
+
+    _inner: AsyncLiteConsumer
+
+    # Generated
+
+    @property
+    def lite_topics(self) -> frozenset[str]:
+        """Those that it subscribes to. In an exclusive group, one that another consumer takes over disappears."""
+        return self._inner.lite_topics
+
+    def subscribe(self, *lite_topics: str, start: Position | None = None, timeout: float | None = None) -> None:
+        """Receive these lite topics too, whether or not they have messages yet; `"*"` stands for all.
+
+        The consumer group continues where it is, which for a new lite topic is its first message. `start` moves it: to
+        an end, a time, or the `offset` of a message. Raises `BadRequest` for a bad name, and `BrokerError` past the
+        group's quota.
+        """
+        self._portal.call(partial(self._inner.subscribe, *lite_topics, start=start), timeout)
+
+    def unsubscribe(self, *lite_topics: str, timeout: float | None = None) -> None:
+        """Stop receiving these. Messages that have arrived are still handed out, and later ones wait for the group."""
+        self._portal.call(partial(self._inner.unsubscribe, *lite_topics), timeout)
 
 
 class PullConsumer:

@@ -26,6 +26,7 @@ def format_line(message: Received) -> str:
             "tag": message.tag,
             "keys": list(message.keys),
             "order_key": message.order_key,
+            **({"lite_topic": message.lite_topic} if message.lite_topic else {}),
             "priority": message.priority,
             "flag": message.flag,
             "properties": dict(message.properties),
@@ -42,6 +43,7 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True):
     tag: str | None = None
     keys: tuple[str, ...] = ()
     order_key: str | None = None
+    lite_topic: str | None = None
     priority: int | None = None
     flag: Annotated[int, msgspec.Meta(ge=-(1 << 31), lt=1 << 31)] = 0
     properties: dict[str, str] = msgspec.field(default_factory=dict)
@@ -76,6 +78,7 @@ def parse_line(line: bytes, topic: str) -> Message:
         tag=found.tag,
         keys=tuple(filter(None, found.keys)),  # RocketMQ's clients may leave a space after the last key
         order_key=found.order_key,
+        lite_topic=found.lite_topic,
         priority=found.priority,
         flag=found.flag,
         properties=found.properties,

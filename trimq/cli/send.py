@@ -59,6 +59,7 @@ READ_BYTES = 1 << 16
 @click.option("-t", "--tag", help="A tag, by which consumers can filter.")
 @click.option("-k", "--key", "keys", multiple=True, help="A key to search for the message by. Repeatable.")
 @click.option("--order-key", help="Messages with the same order key stay in order.")
+@click.option("--lite-topic", metavar="NAME", help="Its ordered channel, in a topic that was created with --lite.")
 @click.option("--priority", type=click.IntRange(0), metavar="N", help="In a priority topic, higher ones come first.")
 @click.option("-p", "--property", "properties", multiple=True, metavar="NAME=VALUE", help="A property. Repeatable.")
 @click.option("--delay", metavar="DURATION", help="Deliver it later, as in 30s or 2h.")

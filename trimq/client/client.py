@@ -20,9 +20,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Unpack
 
 from trimq.client.connection import Instance, open_instance
+from trimq.client.lite_consumer import LiteConsumer, open_lite_consumer
 from trimq.client.mistakes import AsyncBlock, explains_missing_body
 from trimq.client.model import Message, MessageFields, Receipt
-from trimq.client.options import PopOptions, ProducerOptions, PullOptions, PushOptions, takes
+from trimq.client.options import LiteOptions, PopOptions, ProducerOptions, PullOptions, PushOptions, takes
 from trimq.client.pop_consumer import PopConsumer, open_pop_consumer
 from trimq.client.producer import Producer, open_producer
 from trimq.client.pull_consumer import PullConsumer, open_pull_consumer
@@ -115,7 +116,15 @@ class Client:
 
         Needs trimq's brokers, or RocketMQ 5.
         """
-        return AsyncBlock(open_pop_consumer(self.instance, options), "mq.pop", "consumer")
+        return AsyncBlock(open_pop_consumer(self.instance, options, PopConsumer), "mq.pop", "consumer")
+
+    @takes(LiteOptions)
+    def lite(self, options: LiteOptions) -> AbstractAsyncContextManager[LiteConsumer]:
+        """Consume lite topics: channels of one topic, each in order, chosen while the consumer runs.
+
+        Needs trimq's brokers.
+        """
+        return AsyncBlock(open_lite_consumer(self.instance, options), "mq.lite", "consumer")
 
     @takes(PullOptions)
     def pull(self, options: PullOptions) -> AbstractAsyncContextManager[PullConsumer]:

@@ -22,8 +22,9 @@ from trimq.logs import library_log
 from trimq.message.batch import ELEMENT_OVERHEAD, BatchElement, encode_batch
 from trimq.message.compression import compress, decompress
 from trimq.message.ids import offset_message_id, source_time_ms
+from trimq.message.lite import check_lite_topic
 from trimq.message.names import is_derived
-from trimq.message.properties import EXPIRES, MAX_BYTES, PRIORITY, RESERVED, format, parse, priority_of
+from trimq.message.properties import EXPIRES, LITE_TOPIC, MAX_BYTES, PRIORITY, RESERVED, format, parse, priority_of
 from trimq.message.record import Record, unpack_records
 from trimq.message.sysflag import COMPRESSED, TRANSACTION_PREPARED
 from trimq.wire.body.atomic import AtomicMessage, encode_atomic
@@ -58,7 +59,7 @@ DELAY_LEVELS_S = (1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600,
 DEFAULT_TOPIC_QUEUES = 4
 """Queues per group that a topic gets when a send creates it (RocketMQ's defaultTopicQueueNums of clients)."""
 
-_NOT_OWN = RESERVED | {PRIORITY}
+_NOT_OWN = RESERVED | {PRIORITY, LITE_TOPIC}
 
 
 class Outgoing(msgspec.Struct, gc=False):
@@ -157,6 +158,8 @@ def _properties(message: Message, postponed: bool) -> str:
     if message.order_key:
         _plain("order_key", message.order_key)
         text += f"\x02__SHARDINGKEY\x01{message.order_key}"
+    if message.lite_topic is not None:
+        text += _lite_topic(message)
     if postponed:
         text += _timing(message)
     if message.priority is not None:
@@ -225,6 +228,12 @@ def is_postponed(message: Message) -> bool:
 def is_timed(message: Message) -> bool:
     """Whether it is to be delivered at a time of its own, which RocketMQ knows from 5.0 on."""
     return message.delay is not None or message.at is not None
+
+
+def _lite_topic(message: Message) -> str:
+    if message.order_key is not None or message.priority is not None:
+        raise BadRequest("a message with a lite_topic has no order_key or priority: each of them chooses its queue")
+    return f"\x02{LITE_TOPIC}\x01{check_lite_topic(message.lite_topic or '')}"
 
 
 def _priority(message: Message) -> str:
@@ -346,6 +355,7 @@ def decode_record(record: Record, queue: Queue, tags: frozenset[str], owner: Mes
         tag=tag,
         keys=tuple(keys.split(" ")) if keys else (),
         order_key=properties.get("__SHARDINGKEY"),
+        lite_topic=properties[LITE_TOPIC] if LITE_TOPIC in properties else None,  # noqa: SIM401  (no call)
         priority=priority_of(properties) if PRIORITY in properties else None,
         properties={} if _NOT_OWN.issuperset(properties) else _own(properties),
         id=properties.get("UNIQ_KEY") or offset_id,

@@ -212,6 +212,7 @@ class MessageFields(TypedDict, total=False):
     tag: str | None
     keys: Sequence[str]
     order_key: str | None
+    lite_topic: str | None
     delay: timedelta | None
     at: datetime | None
     delay_level: int | None
@@ -238,6 +239,8 @@ class Message(BodyReader):
     keys: Sequence[str] = ()
     """Business keys, each indexed for look-up. They hold no spaces."""
     order_key: str | None = None
+    lite_topic: str | None = None
+    """Its channel in a topic that was created with `lite=True` (`Client.lite`). It also serves as the order key."""
     delay: timedelta | None = None
     """Deliver it so long after the broker took it, to the millisecond (RocketMQ: from 5.0 on)."""
     at: datetime | None = None

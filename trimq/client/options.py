@@ -219,6 +219,28 @@ class PopOptions(ConsumerOptions):
 
 
 @dataclass(frozen=True)
+class LiteOptions:
+    """`topic` is the parent, created with `lite=True`. `lite_topics`: those to subscribe to at once, or `"*"` for all.
+    `invisible` and `max_attempts` are as for `pop`. The group consumes nothing but this topic's lite topics.
+    """
+
+    topic: str
+    _: KW_ONLY
+    group: str
+    lite_topics: str | Sequence[str] = ()
+    invisible: float = 60.0
+    max_attempts: int = DEFAULT_ATTEMPTS
+    pop: PopOptions = field(init=False)
+
+    def __post_init__(self) -> None:
+        if isinstance(self.lite_topics, str):
+            object.__setattr__(self, "lite_topics", (self.lite_topics,))
+        topic = check_topic(self.topic)
+        pop = PopOptions(topic, group=self.group, invisible=self.invisible, max_attempts=self.max_attempts)
+        object.__setattr__(self, "pop", pop)
+
+
+@dataclass(frozen=True)
 class PullOptions:
     """`group`: the consumer group whose positions can be committed."""
 

@@ -102,10 +102,10 @@ class Partitioner:
         return self.current
 
     def key_of(self, message: Message) -> str | None:
-        """The key that fixes the message's queue: its order key, else in a compacted topic its keys."""
+        """The key that fixes the message's queue: its lite topic or order key, else in a compacted topic its keys."""
         if message.order_key is None and self.compacted and message.keys:
             return " ".join(message.keys)
-        return message.order_key
+        return message.lite_topic or message.order_key
 
     def choose(self, message: Message) -> Queue:
         """The queue of the message's key; without one, the current queue."""
@@ -122,6 +122,12 @@ class Partitioner:
             queue = self.choose(message)
             if queue.group == group:
                 return queue
+            if message.lite_topic:
+                raise BadRequest(
+                    f"the lite topic {key!r} belongs to the replica group {queue.group}, and this atomic send goes to"
+                    f" {group}",
+                    advice="put the topics of an atomic send into one replica group",
+                )
             if self.compacted:
                 raise BadRequest(
                     f"the key {key!r} of the compacted topic {message.topic!r} belongs to the replica"

@@ -33,6 +33,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from math import inf
+from typing import TypeVar
 
 import anyio
 import anyio.abc
@@ -67,6 +68,8 @@ __all__ = ["Out", "Outstanding", "PopConsumer", "open_pop_consumer", "owner_of"]
 
 
 log = library_log(__name__)
+
+C = TypeVar("C", bound="PopConsumer")
 
 EARLY = 0.95
 """Of the invisible time: the broker begins to count before its answer arrives here."""
@@ -653,13 +656,15 @@ class PopConsumer:
 
 
 @asynccontextmanager
-async def open_pop_consumer(instance: Instance, options: PopOptions) -> AsyncIterator[PopConsumer]:
+async def open_pop_consumer(
+    instance: Instance, options: PopOptions, make: Callable[[Instance, PopOptions, anyio.abc.TaskGroup], C]
+) -> AsyncIterator[C]:
     """A pop consumer for the length of the block.
 
     On the way out: no new messages, handlers get five seconds to end, what nobody has looked at is visible again.
     """
     async with open_background() as tasks:
-        consumer = PopConsumer(instance, options, tasks)
+        consumer = make(instance, options, tasks)
         try:
             await consumer._discover()
             instance.add_consumer(consumer)

@@ -210,8 +210,11 @@ class Producer:
 
     async def _send_batch(self, messages: Sequence[Message], queue: Queue | None) -> Sequence[Receipt]:
         head = messages[0]
-        if any(message.topic != head.topic or message.order_key != head.order_key for message in messages):
-            raise BadRequest("a batch has one topic and one order key")
+        if any(
+            message.topic != head.topic or message.order_key != head.order_key or message.lite_topic != head.lite_topic
+            for message in messages
+        ):
+            raise BadRequest("a batch has one topic and one order key or lite topic")
         if any(map(is_postponed, messages)):
             raise BadRequest("a batch cannot be delayed", advice="send delayed messages one by one")
         _check_no_priority(messages)
@@ -426,7 +429,7 @@ class Producer:
             outgoing,
             target or partitioner.choose(message),
             self._sink,
-            pinned=target is not None or message.order_key is not None or partitioner.compacted,
+            pinned=target is not None or (message.lite_topic or message.order_key) is not None or partitioner.compacted,
             explicit=target is not None,
             again=message._sent_to is not None,
             deadline=deadline,

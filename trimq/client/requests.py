@@ -607,6 +607,9 @@ class PopApi:
             return NotificationResponse.from_ext(response.ext).has_msg
         raise failure
 
+    def _command(self, header: PopHeader) -> Command:
+        return Command(code=RequestCode.POP_MESSAGE, ext=header.to_ext())
+
     async def _request(self, link: Link, group: str, topic: str, header: PopHeader) -> Command:
         """As `Channel.invoke`; but who is cancelled meanwhile leaves nobody's messages behind.
 
@@ -614,7 +617,8 @@ class PopApi:
         """
         channel = link.channel
         await channel.capacity()
-        command = Command(code=RequestCode.POP_MESSAGE, opaque=channel.next_opaque(), ext=header.to_ext())
+        command = self._command(header)
+        command.opaque = channel.next_opaque()
         done = anyio.Event()
         replies: list[Reply] = []
         waiting = True

@@ -51,6 +51,7 @@ REQUEST_MAX_BYTES: Final = 64 << 10
 LARGER_REQUESTS: Final[Mapping[str, int]] = {
     SERVICE + "SendMessage": MESSAGE_MAX_BYTES,
     SERVICE + "AckMessage": 1 << 20,
+    SERVICE + "SyncLiteSubscription": 3 << 20,
     TELEMETRY: 1 << 20,
 }
 _TOO_MANY_FIELDS: Final = f"the request is over the limit of {FIELDS_MAX} fields"

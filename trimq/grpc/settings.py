@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import CallKind, GrpcClient, Steps
 from trimq.grpc.status import OK
+from trimq.message.lite import DEFAULT_QUOTA, NAME_MAX
 from trimq.message.retry import ATTEMPTS_MAX, DEFAULT_POLICY, DELAYS_MAX, Exponential, RetryPolicy
 from trimq.wire.command import Command
 
@@ -34,6 +35,7 @@ def respond(
     ordered: bool = False,
     policy: RetryPolicy = DEFAULT_POLICY,
     body_max: int = BODY_MAX,
+    lite_quota: int = DEFAULT_QUOTA,
 ) -> pb.TelemetryCommand:
     """What the client is told. `policy` and the order are its consumer group's."""
     settings = pb.Settings()
@@ -41,6 +43,8 @@ def respond(
     settings.metric.on = False
     if declared.HasField("subscription"):
         settings.subscription.fifo = ordered
+        settings.subscription.lite_subscription_quota = lite_quota
+        settings.subscription.max_lite_topic_size = NAME_MAX
         settings.subscription.receive_batch_size = BATCH
         settings.subscription.long_polling_timeout.CopyFrom(Duration(seconds=POLL_S))
         settings.backoff_policy.CopyFrom(_backoff(policy, declared.user_agent.language))

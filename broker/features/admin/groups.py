@@ -30,13 +30,15 @@ from broker.auth.rights import (
 from broker.features.consumer_groups import GroupMembers
 from broker.features.feature import Feature, ReplicaContext
 from broker.features.offset_resets import OffsetResets
-from broker.features.wire_forms import data_version, group_config, group_scalars
+from broker.features.wire_forms import ATTRIBUTES, data_version, group_config, group_scalars
 from broker.log.admission import Admission
 from broker.metadata.groups import PRIORITY_FACTOR, GroupInfo
+from broker.metadata.lite import attribute_error
 from broker.metadata.ops import GroupDel, Op, queue_of, tid_of
 from broker.metadata.retry_topics import deletions_with_group
 from broker.metadata.topics import Topic
 from broker.queues.queue import Queue
+from broker.queues.subscriptions import check_binding
 from broker.server.client_calls import ClientReach, ClientSilent, ClientUnknown
 from broker.server.request import Refused, Request, client_of
 from broker.server.routes import Needs, route
@@ -45,6 +47,7 @@ from broker.store.pulls import Found
 from trimq.errors import BadName, BadRequest, ProtocolError, RecordError
 from trimq.message import names
 from trimq.message.ids import parse_offset_message_id
+from trimq.message.lite import BIND_TOPIC
 from trimq.message.record import unpack_record
 from trimq.wire.body.base import decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig, SubscriptionGroupList, SubscriptionGroupTable
@@ -174,7 +177,10 @@ class GroupAdmin(Feature):
 def config_ops(admission: Admission, config: SubscriptionGroupConfig) -> list[Op]:
     """The ops that create a consumer group with these settings, or give them to it."""
     queues = max(0, config.retryQueueNums)
-    settings = group_scalars(config, admission.view.group(config.groupName))
+    known = admission.view.group(config.groupName)
+    settings = group_scalars(config, known)
+    if known is not None:
+        check_binding(admission.state, known, str(settings.get(BIND_TOPIC, "")))
     ops = admission.group_ops(config.groupName, settings, retry_queues=queues)
     retry = admission.view.topic(names.retry_topic(config.groupName).encode())
     if retry is not None and retry.read_queues < queues:
@@ -191,12 +197,15 @@ def check_config(config: SubscriptionGroupConfig) -> None:
         raise Refused(ResponseCode.INVALID_PARAMETER, f"bad consumer group name: {error}") from None
     for change, value in config.attributes.items():
         name = change.lstrip("+-")
-        if name != PRIORITY_FACTOR:
+        if name not in ATTRIBUTES:
             raise Refused(
-                ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: there is {PRIORITY_FACTOR}"
+                ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: there are {', '.join(ATTRIBUTES)}"
             )
-        if not change.startswith("-") and value not in map(str, range(101)):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"{name} = {value[:20]}: allowed is 0 to 100")
+        problem = attribute_error(name, value)
+        if name == PRIORITY_FACTOR and value not in map(str, range(101)):
+            problem = "allowed is 0 to 100"
+        if problem and not change.startswith("-"):
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"{name} = {value[:20]}: {problem}")
     if not 0 <= config.retryQueueNums <= QUEUES_MAX:
         raise Refused(
             ResponseCode.INVALID_PARAMETER, f"retryQueueNums = {config.retryQueueNums}: allowed is 0 to {QUEUES_MAX}"

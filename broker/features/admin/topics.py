@@ -9,6 +9,7 @@ others are unread, and write queues that nobody can read. So is an attribute tha
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
@@ -17,10 +18,11 @@ import msgspec
 from broker.accounts import DELETE, TOPIC
 from broker.auth.rights import CREATE_TOPIC, CREATE_TOPICS, DELETE_TOPIC, INSPECT, LOGIN, SEE_TOPIC
 from broker.features.feature import Feature, ReplicaContext
+from broker.features.peers import Peers
 from broker.features.retention import TopicRetention
 from broker.features.wire_forms import data_version, topic_config
 from broker.log.metadata_ops import create_topic
-from broker.metadata.ops import ConfigPut, Op, TopicDel, key_of
+from broker.metadata.ops import LEVEL_6, ConfigPut, Op, TopicDel, key_of
 from broker.metadata.retention_limits import RetentionLimits
 from broker.metadata.retry_topics import deletions_with_topic
 from broker.metadata.topic_kinds import kinds_elsewhere
@@ -35,6 +37,7 @@ from broker.server.routes import Needs, route
 from trimq.errors import BadName, ProtocolError
 from trimq.message import names
 from trimq.message.keys import COMPACTED_FLAG
+from trimq.message.lite import EXPIRATION, EXPIRATION_MAX_MINUTES
 from trimq.typed_values import ConfigError
 from trimq.wire.body.base import UNSET, decode_body, encode_body
 from trimq.wire.body.heartbeat import MQ
@@ -74,13 +77,14 @@ PERM_INHERIT = 1
 """Of the template of automatic creation: what is created takes its permission from it."""
 _FILTERS = ("SINGLE_TAG", "MULTI_TAG")
 ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
-    MESSAGE_TYPE: ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "MIXED"),
+    MESSAGE_TYPE: ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE", "MIXED"),
     CLEANUP_POLICY: ("DELETE", COMPACTION),
     "queue.type": ("SimpleCQ",),
     KEEP_TIME: (),
     KEEP_BYTES: (),
+    EXPIRATION: (),
 }
-"""Attributes of a topic, with the values that say what this broker does; retention reads those that list none."""
+"""Attributes of a topic, with the values that say what this broker does; those that list none are numbers."""
 
 
 class TopicAdmin(Feature):
@@ -93,9 +97,11 @@ class TopicAdmin(Feature):
         retention: TopicRetention,
         owners: Owners,
         backlog: Backlog,
+        peers: Peers,
     ) -> None:
         super().__init__(replica)
         self._backlog = backlog
+        self._peers = peers
         self._owners = owners
         self._registration = registration
         self._retention = retention
@@ -192,12 +198,18 @@ class TopicAdmin(Feature):
         except ConfigError as error:
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
         compacted = _attributes(None, header.attributes).get(CLEANUP_POLICY) == COMPACTION
-        if any(limits):
+        lite = _attributes(None, header.attributes).get(MESSAGE_TYPE) == "LITE"
+        expires = _attributes(None, header.attributes).get(EXPIRATION, "-1") not in ("-1", "0")
+        if expires or any(limits):
             self._access.require(request, DELETE, header.topic)
-        if compacted or any(limits):  # before the feature level is raised, which cannot be undone
+        if compacted or lite or any(limits):  # before the feature level is raised, which cannot be undone
             self._ops(header, self._admission.view.topic(header.topic.encode()), "")
+        if lite:
+            await self._peers.raise_level(LEVEL_6, "lite topics")
         if compacted:
             await self._retention.allow_compaction(header.topic)
+        if expires and not self._access.on:
+            require_local(request, header.attributes[:100], self._config.admin_allow)
         if any(limits):
             if not self._access.on:
                 require_local(request, header.attributes[:100], self._config.admin_allow)
@@ -221,6 +233,8 @@ class TopicAdmin(Feature):
             order=header.order,
             attributes=_attributes(known, header.attributes),
         )
+        if EXPIRATION in put.attributes and put.attributes.get(MESSAGE_TYPE) != "LITE":
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"{EXPIRATION} needs {MESSAGE_TYPE}=LITE")
         # The template's queues are a setting of the group, which the next leader goes by.
         return [put, ConfigPut("defaultTopicQueueNums", str(header.write_queue_nums), who)] if template else [put]
 
@@ -391,6 +405,15 @@ def _check_attribute(name: str, value: str) -> None:
     if allowed is None:
         raise Refused(
             ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: there are {', '.join(ATTRIBUTES)}"
+        )
+    if (
+        name == EXPIRATION
+        and value != "-1"
+        and not (re.fullmatch("[0-9]{1,5}", value) and int(value) <= EXPIRATION_MAX_MINUTES)
+    ):
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER,
+            f"{name}={value[:20]}: allowed is 1 to {EXPIRATION_MAX_MINUTES} minutes, or -1",
         )
     if allowed and value not in allowed:
         raise Refused(

@@ -218,5 +218,7 @@ class AckProcessor(Feature):
         for (gid, key), offsets in finished.items():
             self._counters.pop_acks += len(offsets)
             self._waking.acknowledged(gid, key)
+            if gid in self._revive.lite_listeners:
+                self._revive.lite_listeners[gid](key, offsets)
         for gid, key in ordered:
             self._revive.batch_changed(gid, key)

@@ -38,7 +38,7 @@ from trimq.wire.headers.pop import COUNT_MAX, INIT_MIN
 if TYPE_CHECKING:
     from broker.metadata.in_flight import OrderedBatch
 
-__all__ = ["Gathered", "NotInMemory", "Part", "PopSelector", "wanted_of"]
+__all__ = ["Gathered", "NotInMemory", "Part", "PopSelector", "expanded_size", "wanted_of"]
 
 log = logging.getLogger(__name__)
 
@@ -275,7 +275,7 @@ class PopSelector(Feature):
                 record = bytes(raw[head.at : head.at + head.size])
                 if wait.expanded_max >= 0:
                     before = used + part.expanded
-                    size = _expanded_size(record, wait.expanded_max - before)
+                    size = expanded_size(record, wait.expanded_max - before)
                     if before and before + size > wait.expanded_max:
                         part.next, part.incomplete = head.queue_offset, True
                         return
@@ -309,7 +309,7 @@ class PopSelector(Feature):
         self._full.clear()
 
 
-def _expanded_size(raw: bytes, max_bytes: int) -> int:
+def expanded_size(raw: bytes, max_bytes: int) -> int:
     """The size of a record with its body decompressed; more than `max_bytes` if it is larger, or undecodable."""
     if len(raw) > max_bytes:
         return len(raw)

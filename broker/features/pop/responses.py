@@ -44,8 +44,11 @@ class PopResponses:
         self._broker = broker
         self._clock = clock
 
-    def found(self, wait: PopWait, parts: Sequence[Part], rest: int, now: int) -> bytes:
-        """The answer to a pop that found something, to be sent when what it takes is committed."""
+    def found(self, wait: PopWait, parts: Sequence[Part], rest: int, now: int, counts: str = "") -> bytes:
+        """The answer to a pop that found something, to be sent when what it takes is committed.
+
+        `counts`: the failed attempts of messages that are retried in place, if the pop is not ordered.
+        """
         revive = ORDER_REVIVE_QUEUE if wait.ordered else 0
         ext = PopResponse(
             pop_time=now,
@@ -55,7 +58,7 @@ class PopResponses:
             large_pops=wait.large,
             start_offset_info=format_starts((part.flag, queue_of(part.key), part.start) for part in parts),
             msg_offset_info=format_offsets((part.flag, queue_of(part.key), part.offsets) for part in parts),
-            order_count_info=format_counts(_counts(wait, part) for part in parts) if wait.ordered else "",
+            order_count_info=format_counts(_counts(wait, part) for part in parts) if wait.ordered else counts,
         ).to_ext()
         body: list[bytes] = []
         for part in parts:

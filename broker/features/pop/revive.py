@@ -8,6 +8,8 @@ many.
 An ordered batch has a timer too. Its messages are not copied: the queue delivers them again, unless the first
 unfinished one has had its last attempt and becomes a dead letter.
 
+A message of a lite topic is not copied either: it waits again at the head of its lane (`broker.queues.lite`).
+
 A lease ends in log time, which never goes back, but the timers run on the monotonic clock. So a leader whose wall clock
 was fast, or is set back, keeps nothing invisible for longer than requested: log time stands still until the wall clock
 has caught up, and waiting for that would take as long as the error.
@@ -30,6 +32,7 @@ from broker.features.feature import Feature, ReplicaContext
 from broker.features.quarantine import Copier, PendingCopy
 from broker.hooks import leader_task, on_term_end
 from broker.log.requests import PutMessage, Refused
+from broker.metadata import lite
 from broker.metadata.groups import GroupInfo, retry_policy
 from broker.metadata.in_flight import RELEASED, OrderedBatch
 from broker.metadata.ops import Op, PopDone, PopHide, PopTake, queue_of, tid_of
@@ -96,6 +99,8 @@ class PopRevive(Feature):
         self._copier = Copier(replica, "pop retry")
         self.visible_again: Callable[[int, int], None] = lambda gid, key: None
         """Called with (consumer group id, queue key) when an ordered queue can deliver again."""
+        self.lite_listeners: dict[int, Callable[[int, Sequence[int]], None]] = {}
+        """By consumer group id: called with the queue key and offsets of messages that are no longer in flight."""
         self._heap: list[_LeaseTimer] = []
         self._redeliverable: set[tuple[int, int]] = set()  # membership only
         """Places whose ordered batch has expired and has attempts left."""
@@ -114,6 +119,8 @@ class PopRevive(Feature):
         """Start the timer of a new lease on these ascending offsets, or of an ordered batch (`ORDERED`)."""
         if pop_ms == ORDERED:
             self._redeliverable.discard((gid, key))
+        elif until_ms == lite.WAITING:
+            return
         due_s = trio.current_time() + max(0, until_ms - self._admission.log_time()) / 1000
         self._push(_LeaseTimer(due_s, gid, key, offsets[0], offsets[-1], pop_ms, until_ms))
 
@@ -287,25 +294,33 @@ class PopRevive(Feature):
     def _put(self, expired: _Expired) -> None:
         """Append the copies and the ends of the originals in one entry, without what was settled during the reads."""
         copies: list[PendingCopy] = []
+        in_place: list[Op] = []
         done: dict[tuple[int, int], list[int]] = defaultdict(list)
         for (gid, key, offset), (timer, record) in expired.messages.items():
             if not self._leased(timer, offset, offset):
                 continue
-            done[gid, key].append(offset)
             if record is not None:
-                group = self._admission.view.tables.groups.by_id[gid]  # a deleted group has nothing in flight
-                state = _next_state(group, record, timer.pop_ms == RELEASED)
+                tables = self._admission.view.tables
+                group = tables.groups.by_id[gid]  # a deleted group has nothing in flight
+                state = _next_state(group, record, timer.pop_ms == RELEASED, lite.failures(tables, gid, key, offset))
+                if isinstance(state, Redeliver) and lite.bound_topic(group):
+                    in_place += lite.retry_in_place(gid, key, offset, state.attempts - record.reconsume_times)
+                    continue
                 copies.append(PendingCopy(record, partial(self._copy, group, state, timer.pop_ms), group.name))
-        if not done:
+            done[gid, key].append(offset)
+        if not done and not in_place:
             return
         rows = [(gid, tid_of(key), queue_of(key), offsets) for (gid, key), offsets in done.items()]
         try:
-            revived = self._copier.put(copies, [PopDone(rows)])
+            revived = self._copier.put(copies, [PopDone(rows), *in_place])
         except (Overloaded, Refused) as error:
             log.info("popped messages wait a moment longer", extra={"error": str(error)})
             for (_, _, offset), (timer, _) in expired.messages.items():
                 self._postpone(replace(timer, first=offset, last=offset))
             return
+        for gid, key, offset in expired.messages:
+            if gid in self.lite_listeners:
+                self.lite_listeners[gid](key, [offset])
         if len(self._came_back) > STALE_MAX:
             self._forget(self._admission.log_time())
         self._came_back.update((gid, key, offset) for (gid, key), offsets in done.items() for offset in offsets)

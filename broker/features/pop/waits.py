@@ -23,7 +23,6 @@ from broker.log.admission import Admission
 from broker.metadata.ops import key_of, tid_of
 from broker.metadata.retry_topics import subscribed_topic
 from trimq.message.names import retry_topic
-from trimq.remoting.server import ReplyTo
 
 __all__ = ["Pair", "PopWait", "PopWaits", "PopWaking"]
 
@@ -114,10 +113,6 @@ class PopWaits(HeldRequests[PopWait]):
             del self._watchers[key][held.pair]
             if not self._watchers[key]:
                 del self._watchers[key]
-
-    def cancelled(self, link: ReplyTo, opaques: Collection[int]) -> list[int]:
-        """Its client waits for these no more, though the connection lives. Returns those that were held."""
-        return [wait.opaque for wait in self._release_all([wait for wait in self.of(link) if wait.opaque in opaques])]
 
 
 class Attempt(Protocol):

@@ -126,6 +126,14 @@ command = _Admin(
             ),
             "queryCq": CommandEntry("trimq.cli.admin.browse:index", "Show a queue's index."),
         },
+        "mqadmin: lite topics": {
+            "getBrokerLiteInfo": CommandEntry("trimq.cli.admin.lite:broker_info", "Count each broker's lite topics."),
+            "getParentTopicInfo": CommandEntry("trimq.cli.admin.lite:parent_info", "Show a parent topic."),
+            "getLiteTopicInfo": CommandEntry("trimq.cli.admin.lite:topic_info", "Show one lite topic."),
+            "getLiteClientInfo": CommandEntry("trimq.cli.admin.lite:client_info", "List a client's lite topics."),
+            "getLiteGroupInfo": CommandEntry("trimq.cli.admin.lite:group_info", "Show a group's lag by lite topic."),
+            "triggerLiteDispatch": CommandEntry("trimq.cli.admin.lite:dispatch", "Check a group's lite topics now."),
+        },
         "mqadmin: brokers": {
             "clusterList": CommandEntry(
                 "trimq.cli.admin.broker:cluster_list", "List brokers, their roles and progress."

@@ -136,6 +136,7 @@ async def _visible_summaries(admin: Admin, topic: str | None) -> list[Summary]:
 
 
 _SETTINGS = {
+    "attributes": "attributes",
     "consume_enable": "consumeEnable",
     "from_min": "consumeFromMinEnable",
     "broadcast": "consumeBroadcastEnable",
@@ -148,6 +149,15 @@ _SETTINGS = {
     "notify": "notifyConsumerIdsChangedEnable",
 }
 """Options of `updateSubGroup` to the names in a group's configuration."""
+
+
+def _attributes(ctx: click.Context, param: click.Parameter, text: str | None) -> dict[str, str] | None:
+    if text is None:
+        return None
+    changes = [each.strip().partition("=") for each in text.split(",")]
+    if any(name[:1] != ("+" if equals else "-") for name, equals, _ in changes):
+        raise click.BadParameter("write +NAME=VALUE to set an attribute and -NAME to remove one, with commas between")
+    return {name.removeprefix("+"): value for name, _, value in changes}
 
 
 def read_retry_delays(text: str | None) -> object:
@@ -193,6 +203,9 @@ def read_retry_delays(text: str | None) -> object:
 @click.option("-i", "--broker-id", type=click.IntRange(0), help="Replica that it reads from.")
 @click.option("-w", "--slow-broker-id", type=click.IntRange(0), help="Replica for a group that is far behind.")
 @click.option("-a", "--notify", type=bool, help="Tell members when one comes or goes?")
+@click.option(
+    "--attributes", callback=_attributes, metavar="+NAME=VALUE,-NAME", help="Attributes to set and to remove."
+)
 @json_option
 @with_admin
 async def update_group(

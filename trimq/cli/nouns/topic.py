@@ -138,6 +138,7 @@ def show(topic: str, namesrv: str, as_json: bool) -> None:
 )
 @click.option("--compacted", is_flag=True, help="Keep the latest message of each key forever.")
 @click.option("--priority", is_flag=True, help="Pop consumers get higher priorities first. Each queue is one priority.")
+@click.option("--lite", is_flag=True, help="Make it the parent of lite topics: many ordered channels.")
 @_age
 @_queue_size
 @broker_option
@@ -148,6 +149,7 @@ def create(
     queues: int,
     compacted: bool,
     priority: bool,
+    lite: bool,
     age: str | None,
     queue_size: str | None,
     broker: str | None,
@@ -162,7 +164,10 @@ def create(
     from trimq.admin.placement import not_drained
     from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_BYTES, KEEP_TIME
 
-    settings = {CLEANUP_POLICY: COMPACTION if compacted else None, "message.type": "PRIORITY" if priority else None}
+    if priority and lite:
+        fail("a topic has either priorities or lite topics", 2)
+    kind = "PRIORITY" if priority else "LITE" if lite else None
+    settings = {CLEANUP_POLICY: COMPACTION if compacted else None, "message.type": kind}
     settings |= {KEEP_TIME: age, KEEP_BYTES: queue_size}
     if any("," in (value or "") for value in settings.values()):
         fail("--age and --queue-size take a number with its unit, as in 2d or 1.5GiB", 2)

@@ -95,6 +95,7 @@ def topic_kind(attributes: Mapping[str, str], *, logical: bool) -> str:
         "logical": logical,
         "compacted": attributes.get(CLEANUP_POLICY) == COMPACTION,
         "prioritised": attributes.get("message.type") == "PRIORITY",
+        "lite": attributes.get("message.type") == "LITE",
         "limited": any(attributes.get(key, "-1") != "-1" for key in (KEEP_TIME, KEEP_BYTES)),
     }
     return ", ".join(name for name, holds in traits.items() if holds)

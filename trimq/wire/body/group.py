@@ -11,7 +11,17 @@ __all__ = ["FEATURES", "KEY_RULE", "GroupStatus", "Hello", "ReplicaStatus", "Rol
 
 KEY_RULE: Final = "key-rule"
 """The broker chooses the queue of a FIFO message group among all replica groups."""
-FEATURES: Final = ("cbor", "sequences", "leader-hints", "accounts", "level-3", "level-4", KEY_RULE, "level-5")
+FEATURES: Final = (
+    "cbor",
+    "sequences",
+    "leader-hints",
+    "accounts",
+    "level-3",
+    "level-4",
+    KEY_RULE,
+    "level-5",
+    "level-6",
+)
 """What this release can do: read CBOR headers; number sends (`pid pe ps pf`) and read codes from 9100; follow
 `leaderAddr`; as a broker, know accounts in its log."""
 

@@ -135,9 +135,71 @@ public class Grpc {
     say("{\"event\": \"started\"}");
   }
 
+  /** `each` messages for each of `count` lite topics. A send is repeated until it succeeds, as the order requires. */
+  static void sendLite(String endpoints, String topic, int count, int each) throws Exception {
+    var producer = CLIENTS.newProducerBuilder().setClientConfiguration(configuration(endpoints)).setTopics(topic).build();
+    var next = new AtomicInteger();
+    var done = new AtomicInteger();
+    var threads = Executors.newFixedThreadPool(LITE_SENDERS);
+    for (int thread = 0; thread < LITE_SENDERS; thread++) {
+      threads.submit(() -> {
+        for (int number; (number = next.getAndIncrement()) < count; ) {
+          while (new java.io.File("hold-" + number).exists()) Thread.sleep(100);
+          for (int step = 0; step < each; ) {
+            try {
+              producer.send(CLIENTS.newMessageBuilder().setTopic(topic).setLiteTopic("lite-" + number)
+                  .setBody((number + "-" + step).getBytes(StandardCharsets.UTF_8)).build());
+              step++;
+            } catch (Throwable error) {
+              say("{\"event\": \"error\", \"error\": \"" + error.getClass().getSimpleName() + "\"}");
+              Thread.sleep(200);
+            }
+          }
+          int sent = done.incrementAndGet();
+          if (sent % 100 == 0) say("{\"event\": \"sent\", \"count\": " + sent + "}");
+        }
+        return null;
+      });
+    }
+    threads.shutdown();
+    threads.awaitTermination(60, TimeUnit.MINUTES);
+    say("{\"event\": \"done\"}");
+  }
+
+  static final int LITE_SENDERS = 128;
+
+  /** Subscribes to every `stride`th of `count` lite topics. */
+  static void lite(String kind, String endpoints, String topic, String group, int count, int stride) throws Exception {
+    if (kind.equals("lite-push")) {
+      var consumer = CLIENTS.newLitePushConsumerBuilder().setClientConfiguration(configuration(endpoints))
+          .setConsumerGroup(group).bindTopic(topic).setMessageListener(Grpc::got).build();
+      for (int number = 0; number < count; number += stride) consumer.subscribeLite("lite-" + number);
+      say("{\"event\": \"started\"}");
+      return;
+    }
+    var consumer = CLIENTS.newLiteSimpleConsumerBuilder().setClientConfiguration(configuration(endpoints))
+        .setConsumerGroup(group).bindTopic(topic).setAwaitDuration(Duration.ofSeconds(3)).build();
+    for (int number = 0; number < count; number += stride) consumer.subscribeLite("lite-" + number);
+    say("{\"event\": \"started\"}");
+    while (true) {
+      try {
+        for (var message : consumer.receive(32, Duration.ofSeconds(15))) {
+          got(message);
+          consumer.ack(message);
+        }
+      } catch (Throwable error) {
+        say("{\"event\": \"error\", \"error\": \"" + error.getClass().getSimpleName() + "\"}");
+        Thread.sleep(100);
+      }
+    }
+  }
+
   public static void main(String[] asked) throws Exception {
     switch (asked[0]) {
       case "send" -> send(asked[1], asked[2], Integer.parseInt(asked[3]), asked.length > 4 ? asked[4] : "normal");
+      case "lite-send" -> sendLite(asked[1], asked[2], Integer.parseInt(asked[3]), Integer.parseInt(asked[4]));
+      case "lite-push", "lite-simple" ->
+          lite(asked[0], asked[1], asked[2], asked[3], Integer.parseInt(asked[4]), Integer.parseInt(asked[5]));
       case "push" -> push(asked[1], asked[2], asked[3]);
       default -> simple(asked[1], asked[2], asked[3]);
     }

@@ -1,0 +1,100 @@
+"""Which clients of a consumer group subscribe to which lite topics.
+
+Subscriptions are in the log, so a new leader goes on delivering at once; RocketMQ's clients repeat theirs only every
+30 s. When a client was last heard of is known to the leader alone.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Collection
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from broker.log.admission import Admission
+from broker.metadata import lite
+from broker.queues.lite import OPS_MAX, Lane
+
+__all__ = ["LiteMembers", "Member"]
+
+SILENT_MS: Final = 180_000
+"""A client that neither pops nor subscribes for so long loses its subscriptions."""
+
+
+@dataclass(slots=True, eq=False)
+class Member:
+    client_id: str
+    seen_s: float
+    names: set[str] = field(default_factory=set)
+    ready: OrderedDict[Lane, None] = field(default_factory=OrderedDict)
+    """The ready lanes of those lite topics."""
+    evicted: dict[str, None] = field(default_factory=dict)
+    """Lite topics that another client has taken over, and of which this one has not been told."""
+    consumed_ms: int = 0
+
+    @property
+    def silent_ms(self) -> int:
+        return int((trio.current_time() - self.seen_s) * 1000)
+
+
+class LiteMembers:
+    """The members of one group, for one leader's term. Methods that write raise as `Admission.put_ops`."""
+
+    def __init__(self, gid: int, admission: Admission) -> None:
+        self.by_id: dict[str, Member] = {}
+        self._by_name: dict[str, list[Member]] = {}
+        self._gid = gid
+        self._admission = admission
+        for name, client_id in lite.subscriptions(admission.view.tables, gid):
+            self._note(self.seen(client_id), name, subscribed=True)
+
+    def seen(self, client_id: str) -> Member:
+        """The member that has just sent a request."""
+        member = self.by_id.get(client_id)
+        if member is None:
+            member = self.by_id[client_id] = Member(client_id, 0.0)
+        member.seen_s = trio.current_time()
+        return member
+
+    def of(self, name: str) -> list[Member]:
+        """The subscribers of a lite topic."""
+        return list(self._by_name.get(name, ()))
+
+    def on_ready(self, lane: Lane, ready: bool) -> None:
+        for member in self._by_name.get(lane.name, ()):
+            if ready:
+                member.ready[lane] = None
+            else:
+                member.ready.pop(lane, None)
+
+    def change(self, member: Member, names: Collection[str], *, subscribed: bool) -> None:
+        changed = sorted({name for name in names if (name in member.names) != subscribed})
+        for at in range(0, len(changed), OPS_MAX):
+            part = changed[at : at + OPS_MAX]
+            self._admission.put_ops(
+                [lite.subscription_op(self._gid, member.client_id, name, subscribed=subscribed) for name in part]
+            )
+            for name in part:
+                self._note(member, name, subscribed=subscribed)
+
+    def _note(self, member: Member, name: str, *, subscribed: bool) -> None:
+        if subscribed:
+            member.names.add(name)
+            member.evicted.pop(name, None)
+            self._by_name.setdefault(name, []).append(member)
+        else:
+            member.names.remove(name)
+            self._by_name[name].remove(member)
+            if not self._by_name[name]:
+                del self._by_name[name]
+
+    def remove(self, member: Member) -> None:
+        self.change(member, member.names, subscribed=False)
+        member.ready.clear()
+        self.by_id.pop(member.client_id, None)
+
+    def remove_silent(self) -> None:
+        for member in [each for each in self.by_id.values() if each.silent_ms > SILENT_MS]:
+            self.remove(member)

@@ -1,0 +1,141 @@
+"""What the log holds for lite topics: consumer groups' attributes, and rows of op 11 for subscriptions and attempts.
+
+A lite topic itself has no record. A consumer group that is *bound* to a parent topic has a pop lease on each message
+that it has seen and not finished. A lease that ends at `WAITING` has no consumer: its message waits for its turn.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from broker.metadata.groups import GroupInfo
+from broker.metadata.in_flight import RELEASED
+from broker.metadata.ops import Op, PopHide, PopTake, ProgressDel, ProgressPut, Scalar, queue_of, tid_of
+from broker.metadata.tables import Tables
+from trimq.message import lite, names
+
+__all__ = [
+    "GROUP_ATTRIBUTES",
+    "WAITING",
+    "LiteSettings",
+    "attribute_error",
+    "bound_topic",
+    "failed_messages",
+    "failures",
+    "forget_failures",
+    "orphaned_rows",
+    "retry_in_place",
+    "subscription_op",
+    "subscriptions",
+    "wait_op",
+]
+
+WAITING: Final = 0
+
+_SUBSCRIPTION: Final = "lite subscription"
+"""Rows keyed by consumer group id, lite topic and client id."""
+_FAILURES: Final = "lite failures"
+"""Rows keyed by consumer group id, queue key and offset: the failed attempts of a message that is not finished."""
+_BOOLEANS: Final = ("true", "false")
+_CHOICES: Final[Mapping[str, tuple[str, ...]]] = {
+    lite.SUBSCRIPTION_MODEL: ("Shared", "Exclusive"),
+    lite.REWIND_ON_TAKEOVER: _BOOLEANS,
+    lite.REWIND_ON_UNSUBSCRIBE: _BOOLEANS,
+}
+_QUOTA_MAX: Final = 40_000
+"""A gRPC client's whole subscription has to fit into one request."""
+GROUP_ATTRIBUTES: Final = (lite.BIND_TOPIC, lite.QUOTA, lite.WILDCARD, *_CHOICES)
+
+
+class LiteSettings(NamedTuple):
+    """A consumer group's attributes."""
+
+    exclusive: bool
+    wildcard: bool
+    quota: int
+    rewind_on_takeover: bool
+    rewind_on_unsubscribe: bool
+
+    @classmethod
+    def of(cls, stored: Mapping[str, Scalar]) -> LiteSettings:
+        quota = int(stored.get(lite.QUOTA, lite.DEFAULT_QUOTA))
+        return cls(
+            exclusive=stored.get(lite.SUBSCRIPTION_MODEL) == "Exclusive",
+            wildcard=stored.get(lite.WILDCARD, "false") != "false",
+            quota=_QUOTA_MAX if quota < 0 else quota,
+            rewind_on_takeover=stored.get(lite.REWIND_ON_TAKEOVER) == "true",
+            rewind_on_unsubscribe=stored.get(lite.REWIND_ON_UNSUBSCRIBE) == "true",
+        )
+
+
+def attribute_error(name: str, value: str) -> str:
+    """What is wrong with the value of one of `GROUP_ATTRIBUTES`; "" if nothing is."""
+    if name == lite.BIND_TOPIC:
+        try:
+            names.check_topic(value)
+        except names.BadName as error:
+            return str(error)
+    elif name == lite.QUOTA:
+        if value != "-1" and not (value.isascii() and value.isdigit() and len(value) < 9 and int(value) <= _QUOTA_MAX):
+            return f"allowed is 0 to {_QUOTA_MAX}, or -1 for {_QUOTA_MAX}"
+    elif name in _CHOICES and value not in _CHOICES[name]:
+        return f"allowed is {' or '.join(_CHOICES[name])}"
+    return ""
+
+
+def bound_topic(group: GroupInfo | None) -> str:
+    """The parent topic whose lite topics a group consumes; "" for an ordinary group."""
+    return "" if group is None else str(group.settings.get(lite.BIND_TOPIC, ""))
+
+
+def wait_op(gid: int, key: int, following: int, offsets: Sequence[int]) -> PopTake:
+    """Let these messages wait for their turn. The group has seen everything below `following`."""
+    return PopTake(gid, tid_of(key), queue_of(key), following, RELEASED, WAITING, offsets)
+
+
+def retry_in_place(gid: int, key: int, offset: int, failed: int) -> list[Op]:
+    """Let a message that was in flight wait again, ahead of the rest of its lite topic."""
+    wait = PopHide(gid, tid_of(key), queue_of(key), offset, RELEASED, WAITING)
+    return [wait, ProgressPut(_FAILURES, f"{gid} {key} {offset}", failed)] if failed else [wait]
+
+
+def failures(tables: Tables, gid: int, key: int, offset: int) -> int:
+    return int(tables.progress.get(_FAILURES, f"{gid} {key} {offset}") or 0)
+
+
+def forget_failures(gid: int, key: int, offset: int) -> Op:
+    return ProgressDel(_FAILURES, f"{gid} {key} {offset}")
+
+
+def failed_messages(tables: Tables, gid: int) -> Iterator[tuple[int, int]]:
+    """Queue key and offset of the group's messages that have a count of failures."""
+    return ((int(key), int(offset)) for key, offset in _rows(tables, _FAILURES, gid))
+
+
+def subscription_op(gid: int, client: str, name: str, *, subscribed: bool) -> Op:
+    key = f"{gid} {name} {client}"
+    return ProgressPut(_SUBSCRIPTION, key, 1) if subscribed else ProgressDel(_SUBSCRIPTION, key)
+
+
+def subscriptions(tables: Tables, gid: int) -> Iterator[tuple[str, str]]:
+    """Lite topic and client id of the group's subscriptions."""
+    return _rows(tables, _SUBSCRIPTION, gid)
+
+
+def orphaned_rows(tables: Tables) -> list[Op]:
+    """The ops that delete the rows of deleted consumer groups."""
+    bound = {str(group.gid) for group in tables.groups.all() if bound_topic(group)}
+    return [
+        ProgressDel(kind, key)
+        for kind, key in tables.progress.values
+        if kind in (_SUBSCRIPTION, _FAILURES) and str(key).partition(" ")[0] not in bound
+    ]
+
+
+def _rows(tables: Tables, of: str, gid: int) -> Iterator[tuple[str, str]]:
+    prefix = f"{gid} "
+    for kind, key in tables.progress.values:
+        if kind == of and str(key).startswith(prefix):
+            _, first, second = str(key).split(" ", 2)
+            yield first, second

@@ -1,0 +1,172 @@
+"""The consumer of lite topics: a pop consumer that chooses, while it runs, which channels of one topic it reads.
+
+    async with mq.lite("replies", group="web") as replies:
+        await replies.subscribe("session-7")
+        async for message in replies:
+            async with message:
+                ...
+
+The brokers deliver one message of a lite topic at a time, in order; a failed one comes again before the next. Every
+replica group of the parent topic gets the whole subscription, and gets it again every 30 s while the consumer polls.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import AbstractAsyncContextManager, suppress
+from datetime import datetime
+from functools import partial
+from typing import Final
+
+import anyio
+import anyio.abc
+
+from trimq.client.connection import Instance, Link, refusal
+from trimq.client.model import Filter, Position, Start, to_ms
+from trimq.client.options import LiteOptions, PopOptions
+from trimq.client.pop_consumer import PopConsumer, open_pop_consumer
+from trimq.client.requests import PopApi
+from trimq.client.routes import PERM_READ
+from trimq.client.timing import side_by_side
+from trimq.errors import BadRequest, NoRoute, TrimqError
+from trimq.message.lite import ALL_LITE_TOPICS, check_lite_topic
+from trimq.wire.body.base import UNSET
+from trimq.wire.body.lite import EARLIEST, LATEST, LiteAction, LiteSubscription, LiteSubscriptionRequest, OffsetOption
+from trimq.wire.codes import RequestCode, ResponseCode
+from trimq.wire.command import Command
+from trimq.wire.headers.lite import UNSUBSCRIBED, PopLiteHeader
+from trimq.wire.headers.pop import PopHeader
+
+__all__ = ["LiteConsumer", "open_lite_consumer"]
+
+SYNC_S: Final = 30.0
+GOODBYE_S: Final = 1.0
+GROUPS_AT_ONCE: Final = 32
+
+
+class _LitePopApi(PopApi):
+    def __init__(self, instance: Instance, group: str, client_id: str, names: set[str]) -> None:
+        super().__init__(instance, group)
+        self._client_id = client_id
+        self._names = names
+
+    def _command(self, header: PopHeader) -> Command:
+        lite = PopLiteHeader(
+            client_id=self._client_id,
+            consumer_group=header.consumer_group,
+            topic=header.topic,
+            max_msg_num=header.max_msg_nums,
+            invisible_time=header.invisible_time,
+            poll_time=header.poll_time,
+            born_time=header.born_time,
+        )
+        return Command(code=RequestCode.POP_LITE_MESSAGE, ext=lite.to_ext())
+
+    async def _request(self, link: Link, group: str, topic: str, header: PopHeader) -> Command:
+        response = await super()._request(link, group, topic, header)
+        self._names.difference_update(response.ext.get(UNSUBSCRIBED, "").split(","))
+        return response
+
+
+class LiteConsumer(PopConsumer):
+    """See the module docstring. Made by `Client.lite`."""
+
+    def __init__(
+        self, instance: Instance, options: PopOptions, tasks: anyio.abc.TaskGroup, initial: Collection[str]
+    ) -> None:
+        super().__init__(instance, options, tasks)
+        (self._parent,) = options.topics
+        self._client_id = f"{instance.client_id}#{instance.rng.getrandbits(32):08x}"
+        self._initial = initial
+        self._names: set[str] = set()
+        self._api = _LitePopApi(instance, options.group, self._client_id, self._names)
+        self._synced: dict[str, float] = {}
+        """Replica group → when it last got the whole subscription."""
+        self._changing = anyio.Lock()
+
+    @property
+    def lite_topics(self) -> frozenset[str]:
+        """Those that it subscribes to. In an exclusive group, one that another consumer takes over disappears."""
+        return frozenset(self._names)
+
+    async def subscribe(self, *lite_topics: str, start: Position | None = None) -> None:
+        """Receive these lite topics too, whether or not they have messages yet; `"*"` stands for all.
+
+        The consumer group continues where it is, which for a new lite topic is its first message. `start` moves it: to
+        an end, a time, or the `offset` of a message. Raises `BadRequest` for a bad name, and `BrokerError` past the
+        group's quota.
+        """
+        names = [name if name == ALL_LITE_TOPICS else check_lite_topic(name) for name in lite_topics]
+        option = None if start is None else _offset_option(start)
+        await self._change(partial(self._send, "PARTIAL_ADD", names, option), partial(self._names.update, names))
+
+    async def unsubscribe(self, *lite_topics: str) -> None:
+        """Stop receiving these. Messages that have arrived are still handed out, and later ones wait for the group."""
+        names = sorted(self._names.intersection(lite_topics))
+        await self._change(
+            partial(self._send, "PARTIAL_REMOVE", names, None), partial(self._names.difference_update, names)
+        )
+
+    async def _change(self, send: Callable[[str], Awaitable[None]], note: Callable[[], None]) -> None:
+        if self._stopped:
+            raise BadRequest("the consumer is closed", advice="subscribe inside its block")
+        async with self._changing:
+            try:
+                await side_by_side(send, self._replica_groups(), most=GROUPS_AT_ONCE)
+            except BaseException:
+                self._synced.clear()  # some may have made the change
+                raise
+            note()
+
+    def _replica_groups(self) -> list[str]:
+        route = self._instance.routes.known(self._parent)
+        return [] if route is None else [group.name for group in route.groups if group.perm & PERM_READ]
+
+    async def _send(self, action: LiteAction, names: list[str], option: OffsetOption | None, group: str) -> None:
+        change = LiteSubscription(
+            action=action,
+            clientId=self._client_id,
+            group=self.group,
+            topic=self._parent,
+            liteTopicSet=names,
+            offsetOption=option or UNSET,
+        )
+        body = LiteSubscriptionRequest(subscriptionSet=[change]).to_json()
+        response = await self._instance.call(group, Command(code=RequestCode.LITE_SUBSCRIPTION_CTL, body=body))
+        if response.code != ResponseCode.SUCCESS:
+            raise refusal(response, group)
+
+    async def _discover(self) -> None:
+        self._instance.routes.want(self._parent)
+        if await self._instance.routes.refresh(self._parent) is None:
+            raise NoRoute(f"there is no topic {self._parent!r}", advice="create it with create_topic(name, lite=True)")
+        await self.subscribe(*self._initial)
+
+    async def _pop(self, addr: str, group: str, topic: str, wanted: Filter, start: Start, attempt: str) -> None:
+        if anyio.current_time() >= self._synced.get(group, -SYNC_S) + SYNC_S:
+            async with self._changing:
+                await self._send("COMPLETE_ADD", sorted(self._names), None, group)
+                self._synced[group] = anyio.current_time()
+        await super()._pop(addr, group, topic, wanted, start, attempt)
+
+    async def _leave(self) -> None:
+        await super()._leave()
+        with anyio.move_on_after(GOODBYE_S, shield=True), suppress(TrimqError):  # else it expires at the brokers
+            await side_by_side(
+                partial(self._send, "COMPLETE_REMOVE", [], None), self._replica_groups(), most=GROUPS_AT_ONCE
+            )
+
+
+def _offset_option(start: object) -> OffsetOption:
+    if isinstance(start, Start):
+        return EARLIEST if start is Start.FIRST else LATEST
+    if isinstance(start, datetime):
+        return OffsetOption(type="TIMESTAMP", value=max(0, to_ms(start)))
+    if not isinstance(start, int) or not 0 <= start < 1 << 63:
+        raise BadRequest(f"start={start!r}", advice="pass trimq.Start.FIRST, trimq.Start.LAST, a datetime or an offset")
+    return OffsetOption(type="OFFSET", value=start)
+
+
+def open_lite_consumer(instance: Instance, options: LiteOptions) -> AbstractAsyncContextManager[LiteConsumer]:
+    """A lite consumer for the length of the block, which ends as a pop consumer's does."""
+    return open_pop_consumer(instance, options.pop, partial(LiteConsumer, initial=options.lite_topics))

@@ -1,0 +1,126 @@
+"""Bodies of the requests for lite topics: subscriptions (200071) and the operators' queries (200074 to 200078)."""
+
+# ruff: noqa: RUF012  (msgspec gives each value a default list of its own)
+
+from __future__ import annotations
+
+from typing import Final, Literal, TypeAlias
+
+from trimq.wire.body.base import I64, UNSET, Body, Optional
+from trimq.wire.body.stats import OffsetWrapper, TopicOffset
+
+__all__ = [
+    "EARLIEST",
+    "LATEST",
+    "BrokerLiteInfo",
+    "LiteAction",
+    "LiteClientInfo",
+    "LiteGroupInfo",
+    "LiteLag",
+    "LiteSubscriber",
+    "LiteSubscription",
+    "LiteSubscriptionRequest",
+    "LiteTopicInfo",
+    "OffsetOption",
+    "ParentTopicInfo",
+]
+
+LiteAction: TypeAlias = Literal["PARTIAL_ADD", "PARTIAL_REMOVE", "COMPLETE_ADD", "COMPLETE_REMOVE"]
+
+
+class OffsetOption(Body, frozen=True, kw_only=True):
+    """Where a consumer group continues in a lite topic. The policies are 0: where it is, 1: earliest, 2: latest."""
+
+    type: Literal["POLICY", "OFFSET", "TAIL_N", "TIMESTAMP"]
+    value: I64 = 0
+
+
+EARLIEST: Final = OffsetOption(type="POLICY", value=1)
+LATEST: Final = OffsetOption(type="POLICY", value=2)
+
+
+class LiteSubscription(Body, frozen=True, kw_only=True):
+    """One change of one client's lite topics."""
+
+    action: LiteAction
+    clientId: str
+    group: str
+    topic: str
+    liteTopicSet: list[str] = []
+    offsetOption: Optional[OffsetOption] = UNSET
+
+
+class LiteSubscriptionRequest(Body, frozen=True, kw_only=True):
+    subscriptionSet: list[LiteSubscription] = []
+
+
+class BrokerLiteInfo(Body, frozen=True, kw_only=True):
+    storeType: str = "trimq"
+    maxLmqNum: int = -1
+    """There is no limit."""
+    currentLmqNum: int = 0
+    liteSubscriptionCount: int = 0
+    orderInfoCount: int = 0
+    """Messages in flight."""
+    cqTableSize: int = 0
+    """The queues of the parent topics."""
+    offsetTableSize: int = 0
+    """Lite topics with unacknowledged messages, summed over the consumer groups."""
+    eventMapSize: int = 0
+    """Those of them whose next message can be delivered."""
+    topicMeta: dict[str, int] = {}
+    """Parent topic → expiration in minutes."""
+    groupMeta: dict[str, list[str]] = {}
+    """Parent topic → its consumer groups."""
+
+
+class ParentTopicInfo(Body, frozen=True, kw_only=True):
+    topic: str
+    ttl: int = -1
+    groups: list[str] = []
+    lmqNum: int = 0
+    liteTopicCount: int = 0
+
+
+class LiteSubscriber(Body, frozen=True, kw_only=True):
+    clientId: str
+    group: str
+
+
+class LiteTopicInfo(Body, frozen=True, kw_only=True):
+    parentTopic: str
+    liteTopic: str
+    subscriber: list[LiteSubscriber] = []
+    topicOffset: TopicOffset
+    shardingToBroker: bool = False
+    """This replica group has messages of it."""
+    messageCount: int = 0
+    """trimq extension: offsets are those of the parent's queue, so their difference is no count."""
+
+
+class LiteClientInfo(Body, frozen=True, kw_only=True):
+    parentTopic: str
+    group: str
+    clientId: str
+    lastAccessTime: int = 0
+    lastConsumeTime: int = 0
+    liteTopicCount: int = -1
+    """-1: the client is unknown."""
+    liteTopicSet: list[str] = []
+
+
+class LiteLag(Body, frozen=True, kw_only=True):
+    liteTopic: str
+    lagCount: int
+    earliestUnconsumedTimestamp: int = -1
+
+
+class LiteGroupInfo(Body, frozen=True, kw_only=True):
+    group: str
+    parentTopic: str
+    liteTopic: str = ""
+    earliestUnconsumedTimestamp: int = -1
+    totalLagCount: int = 0
+    liteTopicOffsetWrapper: Optional[OffsetWrapper] = UNSET
+    lagCountTopK: list[LiteLag] = []
+    lagTimestampTopK: list[LiteLag] = []

@@ -1,0 +1,67 @@
+"""Headers of the requests for lite topics: codes 200070 to 200079."""
+
+from __future__ import annotations
+
+from trimq.wire.headers.base import I32, I64, Header
+
+__all__ = [
+    "UNSUBSCRIBED",
+    "LiteClientHeader",
+    "LiteGroupHeader",
+    "LiteTopicHeader",
+    "PopLiteHeader",
+    "RelayLiteHeader",
+]
+
+UNSUBSCRIBED = "unsubscribed"
+"""trimq extension of the response to 200070: the lite topics that other clients have taken over, with commas."""
+
+
+class PopLiteHeader(Header, frozen=True, kw_only=True):
+    """200070. The response is that of a pop."""
+
+    quiet = frozenset({"expanded_max"})
+
+    client_id: str
+    consumer_group: str
+    topic: str
+    """The parent topic."""
+    max_msg_num: I32
+    invisible_time: I64
+    poll_time: I64
+    born_time: I64 = 0
+    expanded_max: I32 = -1
+    """trimq extension, as in `PopHeader`."""
+
+
+class RelayLiteHeader(Header, frozen=True, kw_only=True):
+    """9090, beside the fields of the pop, acknowledgement or change of invisible time that it carries."""
+
+    relay_code: I32
+    relay_to: str
+    """A replica group of the parent topic."""
+    consumer_group: str
+
+
+class LiteTopicHeader(Header, frozen=True, kw_only=True):
+    """200076."""
+
+    parent_topic: str
+    lite_topic: str
+
+
+class LiteClientHeader(Header, frozen=True, kw_only=True):
+    """200077."""
+
+    parent_topic: str
+    group: str
+    client_id: str
+    max_count: I32 = 1_000
+
+
+class LiteGroupHeader(Header, frozen=True, kw_only=True):
+    """200078, and 200079 with only the group."""
+
+    group: str
+    lite_topic: str = ""
+    top_k: I32 = 0
