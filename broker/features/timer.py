@@ -600,11 +600,11 @@ class TimerProcessor(Feature):
         await self._replicator.barrier()
         if header.key:
             keyed: list[TimedMessage] = []
-            for each in await self._with_key(header.key):
-                if self._access.sees(request, TOPIC, each.topic, (SUB,)):
-                    keyed.append(each)
-                elif self._access.sees(request, TOPIC, each.topic, (PUB,)):  # a sender learns only when it is due
-                    keyed.append(TimedMessage(topic=each.topic, queueId=each.queueId, dueMs=each.dueMs))
+            for timed in await self._with_key(header.key):
+                if self._access.sees(request, TOPIC, timed.topic, (SUB,)):
+                    keyed.append(timed)
+                elif self._access.sees(request, TOPIC, timed.topic, (PUB,)):  # a sender learns only when it is due
+                    keyed.append(TimedMessage(topic=timed.topic, queueId=timed.queueId, dueMs=timed.dueMs))
             return request.success(ListTimersResponse().to_ext(), body=TimerList(messages=keyed).to_json())
         info = self._state.topics.get(TIMER_TOPIC.encode())
         waiting = self._timer.waiting()
