@@ -177,7 +177,7 @@ class QueryProcessor(Feature):
         unique = last and properties.get(last[1].properties, b"UNIQ_KEY")
         if last is None or not _carries(last[1], header) or (unique and unique != parsed["unique"].encode()):
             return NO_LIMIT, hour_end_ms
-        return position, NO_LIMIT if topic.compacted else last[1].store_ms  # compaction moves older messages forward
+        return position, last[1].store_ms if topic.in_time_order else NO_LIMIT
 
     async def _record(self, position: int) -> tuple[bytes, Record] | None:
         """The committed record at a position, or None when there is none (any more)."""

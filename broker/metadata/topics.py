@@ -87,6 +87,11 @@ class Topic:
         """Clients number the queues from 0 to this, exclusive."""
         return max(self.read_count, self.write_count)
 
+    @property
+    def in_time_order(self) -> bool:
+        """Whether store times rise with the position in the log. Compaction moves older messages forward."""
+        return not self.compacted
+
     def any_queue(self, number: int) -> int:
         """The queue that any number stands for, for a message without a key or a priority."""
         return 0 if self.prioritised else number % max(1, self.write_count)
