@@ -23,6 +23,7 @@ from broker.queues.backlog import Backlog, QueueBacklog
 from broker.queues.filter_counts import ScanBudget
 from broker.server.metrics import Family, gauge
 from broker.store.errors import StoreError
+from trimq.message.imports import REDRIVE_PREFIX
 from trimq.message.names import is_system_group, is_system_topic
 
 __all__ = ["ConsumerLag"]
@@ -169,6 +170,8 @@ class ConsumerLag(Feature):
         """The largest first."""
         lags: list[_Lag] = []
         for group in list(self._state.groups.all()):
+            # The group that records redrives never has a consumer, so its lag must not raise an alert.
+            internal = is_system_group(group.name) or group.name.startswith(REDRIVE_PREFIX)
             for topic in self._backlog.topics(group):
                 if queues_of not in ("", topic.name):
                     continue
@@ -176,7 +179,7 @@ class ConsumerLag(Feature):
                     "consumer_group": group.name,
                     "topic": topic.name,
                     "is_retry": str(is_retry(topic.name)).lower(),
-                    "is_system": str(is_system_group(group.name) or is_system_topic(topic.name)).lower(),
+                    "is_system": str(internal or is_system_topic(topic.name)).lower(),
                 }
                 rows = [
                     (row, self._pulled_to(group.name, topic.name, row.queue.number))

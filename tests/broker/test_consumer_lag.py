@@ -79,3 +79,11 @@ async def test_a_group_without_members_is_told_and_a_deleted_topic_is_not(autoju
         assert await shown(replica, MESSAGES) == {"g": 1}
         await user.request(RequestCode.DELETE_TOPIC_IN_BROKER, {"topic": "T"})
         assert await shown(replica, MESSAGES) == {}
+
+
+@pytest.mark.trio
+async def test_the_group_that_records_redrives_is_a_system_group(autojump_clock: MockClock) -> None:
+    async with open_local() as (replica, user, _):
+        await user.send("T", b"x")
+        await commit(user, "TRIMQ_REDRIVE_g", 0)
+        assert await shown(replica, MESSAGES, "is_system") == {"true": 1}

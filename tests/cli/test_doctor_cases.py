@@ -152,6 +152,27 @@ async def test_a_consumer_that_hangs_is_named_with_its_queue_and_not_while_it_wo
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("ordered", [False, True])
+async def test_a_slow_consumer_does_not_stand_still(ordered: bool, autojump_clock: object) -> None:
+    async with ward() as here, here.client("slow", "10.0.7.3") as mq, trio.open_nursery() as nursery:
+        await mq.admin.create_topic("U", queues=2)
+        for _ in range(40):
+            await mq.send("U", b"x")
+        await trio.sleep(70)
+
+        async def consume() -> None:
+            async with mq.subscribe("U", group="g", start=trimq.Start.FIRST, ordered=ordered) as consumer:
+                async for message in consumer:
+                    async with message:
+                        await trio.sleep(15)
+
+        nursery.start_soon(consume)
+        for seconds in (10, 90):  # before it has finished its first message, and after several
+            await trio.sleep(seconds)
+            assert await here.findings() == []
+        nursery.cancel_scope.cancel()
+
+
 async def test_two_clients_with_one_id_are_named(autojump_clock: object) -> None:
     async with ward() as here, AsyncExitStack() as stack:
         for host in ("10.0.7.4", "10.0.7.5"):

@@ -16,7 +16,7 @@ from statistics import median
 from typing import Literal
 
 from trimq.admin.catalog import NAMED_MAX, Difference, differences, kind_conflicts, read_catalogs, topic_tables
-from trimq.admin.consumers import Summary, connected, lags_of, progress_at, summaries, whole_progress
+from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of, progress_at, summaries, whole_progress
 from trimq.admin.dead_letters import open_since
 from trimq.admin.inner_account import REMEDY, stranded_groups
 from trimq.admin.placement import reopened_topics
@@ -25,7 +25,7 @@ from trimq.admin.session import Session, all_groups, in_parallel, open_session
 from trimq.admin.topics import counted
 from trimq.env import Clock
 from trimq.errors import BrokerError, Denied, TrimqError, first_cause
-from trimq.message.names import is_derived, is_system_group
+from trimq.message.names import is_derived
 from trimq.remoting.system import SystemClock
 from trimq.wire.body.heartbeat import MQ
 from trimq.wire.body.route import ClusterInfo, KVTable
@@ -191,7 +191,7 @@ async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Ma
 async def _of_consumer_groups(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
     """Check them at these replica groups; each of the others has a finding of its own."""
     consumers = await summaries(session, leaders=leaders)
-    late = [each for each in consumers if each.behind and each.consumers and not is_system_group(each.group)]
+    late = [each for each in consumers if each.behind and each.consumers and not is_internal_group(each.group)]
     stalled = await in_parallel(late, partial(_standing, session, clock, leaders))
     growing = await in_parallel(late, partial(_growing, session, leaders))
     return [*of_consumers(consumers), *(finding for each in stalled + growing for finding in each)]
@@ -375,19 +375,22 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
 
 async def _standing(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
     """Members of a late consumer group that hold messages and finish none."""
-    found: list[Finding] = []
+    waiting: dict[MQ, int] = {}
+    members: dict[str, str] = {}  # client id → a broker that it is connected to
     for address in leaders.values():
         consumers = await connected(session, group.group, address)
-        waiting = await _waiting(session, group.group, address) if consumers is not None else {}
-        for member in (consumers[0].connectionSet if consumers is not None and waiting else [])[:QUERIED_MAX]:
-            ext = {"consumerGroup": group.group, "clientId": member.clientId, "jstackEnable": "false"}
-            try:
-                response = await session.request(address, RequestCode.GET_CONSUMER_RUNNING_INFO, ext)
-            except TrimqError as error:  # its group's messages have waited for long, and it may be the cause
-                found.append(_unchecked(f"{member.clientId} ({group.group})", error))
-                continue
-            info = ConsumerRunningInfo.from_json(response.body)
-            found += of_member(group.group, member.clientId, info, waiting, clock.wall_ms())
+        if consumers is not None and (here := await _waiting(session, group.group, address)):
+            waiting |= here
+            members |= {member.clientId: address for member in consumers[0].connectionSet[:QUERIED_MAX]}
+    found: list[Finding] = []
+    for client, address in members.items():
+        ext = {"consumerGroup": group.group, "clientId": client, "jstackEnable": "false"}
+        try:
+            response = await session.request(address, RequestCode.GET_CONSUMER_RUNNING_INFO, ext)
+        except TrimqError as error:  # its group's messages have waited for long, and it may be the cause
+            found.append(_unchecked(f"{client} ({group.group})", error))
+            continue
+        found += of_member(group.group, client, ConsumerRunningInfo.from_json(response.body), waiting, clock.wall_ms())
     return found
 
 
@@ -407,11 +410,20 @@ async def _waiting(session: Session, group: str, address: str) -> dict[MQ, int]:
 def of_member(
     group: str, client: str, info: ConsumerRunningInfo, waiting: Mapping[MQ, int], now_ms: int
 ) -> Iterator[Finding]:
-    """What is wrong with a consumer by its own account. `waiting`: queue → ms for which its next message waits."""
+    """What is wrong with a consumer by its own account. `waiting`: queue → ms for which its next message waits.
+
+    A slow consumer leaves some queues waiting while it works on others, so progress in any queue counts. A queue that
+    is consumed in order needs progress of its own: one message can block it while the others go on.
+    """
+    started = info.properties.get("PROP_CONSUMER_START_TIMESTAMP", "")
+    started_ms = int(started) if started.isdecimal() and len(started) <= 15 else 0
+    latest_ms = max((queue.lastConsumeTimestamp for queue in info.queues.values()), default=0)
     stands = {
         mq: waiting[mq]
         for mq, queue in info.queues.items()
-        if mq in waiting and queue.cachedMsgCount and now_ms - queue.lastConsumeTimestamp > STANDS_MS
+        if mq in waiting
+        and queue.cachedMsgCount
+        and now_ms - max(started_ms, queue.lastConsumeTimestamp if queue.locked else latest_ms) > STANDS_MS
     }
     if stands:
         worst = max(stands, key=lambda mq: stands[mq])
@@ -426,7 +438,7 @@ def of_member(
 def of_consumers(groups: Sequence[Summary]) -> Iterator[Finding]:
     """What is wrong with consumer groups."""
     for group in groups:
-        if is_system_group(group.group):
+        if is_internal_group(group.group):
             continue
         command = f"trimq group show {quote(group.group)}"
         for warning in group.warnings:
