@@ -241,6 +241,8 @@ def test_brokers_take_over_from_those_of_the_same_name_else_in_order_else_as_tol
     for source, there, chosen in ((["a", "b"], ["a"], {}), (["x", "y"], ["a"], {}), (["a", "b"], ["a"], {"b": "a"})):
         with pytest.raises(BadRequest, match="takes over"):
             pair(source, there, chosen)
+    with pytest.raises(BadRequest, match=r"from b, c: .* 3 are needed: add some with trimq broker create"):
+        pair(["a", "b", "c"], ["a", "b"], {"c": "b"})
 
 
 def test_a_folder_with_other_files_is_left_alone(old: str, tmp_path: Path) -> None:

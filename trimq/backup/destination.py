@@ -34,11 +34,15 @@ def pair(source: Sequence[str], there: Sequence[str], chosen: Mapping[str, str])
     pairs = {name: chosen.get(name, name) for name in source}
     if not chosen and not set(source) & set(there):
         pairs = dict(zip(sorted(source), sorted(there), strict=False))
-    missing = sorted(name for name in source if pairs.get(name) not in there)
-    if missing or len(set(pairs.values())) < len(source):
+    takers = [pairs.get(name) for name in source]
+    left = [name for name in sorted(source) if pairs.get(name) not in there or takers.count(pairs[name]) > 1]
+    if left:
+        advice = "say which does, one for each: --broker OLD=NEW"
+        if len(there) < len(source):
+            advice = f"replica groups cannot be merged, so {len(source)} are needed: add some with trimq broker create"
         raise BadRequest(
-            f"no broker takes over from {', '.join(missing or source)}: there are {', '.join(sorted(there)) or 'none'}",
-            advice="say which does, one for each: --broker OLD=NEW",
+            f"no broker takes over from {', '.join(left)}: there are {', '.join(sorted(there)) or 'none'}",
+            advice=advice,
         )
     return pairs
 
