@@ -8,9 +8,10 @@ from click.testing import CliRunner
 
 from tests.cli.site import NAMESRV, NO_LOGIN, open_site
 from tests.cli.test_commands import commands
-from trimq.cli import main
+from trimq.cli import cluster, main
 from trimq.cli.connection import resolve
 from trimq.cli.contexts_file import Context, Contexts
+from trimq.testing.local_cluster import LocalCluster
 
 
 @pytest.fixture(autouse=True)
@@ -24,6 +25,19 @@ def run(line, status=0, input=None):
     result = CliRunner().invoke(main, line.split(), input=input, catch_exceptions=False)
     assert result.exit_code == status, result.output
     return result.output
+
+
+def test_a_local_cluster_gets_the_login_of_its_own_context_only(file, tmp_path, monkeypatch):
+    local = LocalCluster.create(tmp_path / "cluster", base_port=0, groups=1)
+    users, query = [], cluster.query
+    monkeypatch.setattr(cluster, "query", lambda it: (users.append(os.environ.get("TRIMQ_USER")), query(it))[1])
+    for name, address in (("own", local.namesrv_address), ("other", "10.0.0.1:9876")):
+        run(f"context create {name} -n {address} --user ops --secret-file -", input="long-enough")
+        run(f"context use {name}")
+        run(f"cluster status --dir {local.directory}", status=1)  # it is not running
+    assert users == ["ops", None]
+    file.write_text("{")
+    assert "no context is used" in run(f"cluster down --dir {local.directory}")
 
 
 SAVED = Contexts({"prod": Context("a:1;b:1", "ops", "s3cret", "/ca"), "dev": Context("d:1")}, "prod")

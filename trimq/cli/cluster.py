@@ -20,6 +20,7 @@ import trio
 from click.core import ParameterSource
 
 import trimq
+from trimq.cli.connection import use_context_of
 from trimq.cli.drill import drill
 from trimq.cli.output import INTERRUPTED, echo, fail, json_option, print_table, read_properties
 from trimq.errors import TrimqError, first_cause
@@ -98,6 +99,7 @@ def _load(directory: Path, base_port: int | None) -> LocalCluster:
     cluster = LocalCluster.load(directory)
     if base_port and base_port != cluster.layout.base_port:
         raise ClusterError(f"the cluster in {cluster.directory} has base port {cluster.layout.base_port}")
+    use_context_of(cluster.namesrv_address)
     return cluster
 
 

@@ -18,7 +18,7 @@ from trimq.cli.contexts_file import Contexts, path
 from trimq.errors import BadInput
 from trimq.escape import escape
 
-__all__ = ["Connection", "namesrv_option", "resolve", "target"]
+__all__ = ["Connection", "namesrv_option", "resolve", "target", "use_context_of"]
 
 DEFAULT_NAMESRV = "127.0.0.1:9876"
 _CONNECTION = "trimq.connection"
@@ -83,11 +83,24 @@ def _connect(ctx: click.Context, _: click.Parameter, namesrv: str | None) -> str
     except BadInput as error:
         click.echo(escape(f"trimq: {error}"), err=True)
         ctx.exit(1)
+    _use(ctx, connection)
+    return connection.namesrv
+
+
+def use_context_of(namesrv: str) -> None:
+    """For a command that finds the address itself: log in with the context, if that is for this cluster."""
+    ctx = click.get_current_context()
+    try:
+        _use(ctx, resolve(namesrv, ctx.meta.get(CONTEXT_FLAG), os.environ, Contexts.load()))
+    except BadInput as error:  # a broken context must not keep anybody from stopping a local cluster
+        click.echo(escape(f"warning: no context is used: {error}"), err=True)
+
+
+def _use(ctx: click.Context, connection: Connection) -> None:
     if "TRIMQ_SECRET" in connection.exports and os.name == "posix" and path().stat().st_mode & 0o077:
         click.echo(escape(f"warning: other users can access {path()}, which has secrets: chmod 600 it"), err=True)
     ctx.meta[_CONNECTION] = connection
     ctx.find_root().with_resource(_exported(connection.exports))
-    return connection.namesrv
 
 
 def namesrv_option(command: Callable[..., Any]) -> Any:  # Any: as click's own decorators
