@@ -39,12 +39,12 @@ async def test_topics(monkeypatch, autojump_clock):
             ("topic create N -q 3 --age 2d", "created topic N with 3 queues each in broker-a broker-b"),
             ("topic create N -q 1 --if-missing", "unchanged"),
             ("topic update N --queues 4 --permission read", "queues 3 - 4"),
-            ("topic retention N --queue-size 1MiB --yes", "off - 1MiB"),
+            ("topic retention N --queue-size 1MiB --yes", "queue size off - 1MiB"),
             ("topic show N", "queues 8 permission read retention 2d 1MiB per queue"),
             ("topic update N --write-queues 1", "write queues 4 - 1"),
             ("topic show N", "queues 2 ... broker-a 3"),
             ("topic update N --queues 4", "queues 1 - 4"),
-            ("topic retention N --age off", "2d - off"),
+            ("topic retention N --age off", "age 2d - off"),
             ("topic retention N", "broker-a off 1MiB"),
             ("topic create K --compacted -q 1", "created"),
             ("topic spread L -q 2 --dry-run", "2 to create"),
@@ -85,8 +85,9 @@ async def test_consumer_groups(monkeypatch, autojump_clock):
         await steps(
             site,
             (f"group history a --at {LoopClock().wall_ms()} --into c", "T broker-a 0 0"),
-            ("group reset g L --to first --yes", "new offset"),
-            ("group show g --topic L", "lag 4"),
+            ("group reset g L --to first --yes", "g will start reading this topic"),
+            ("group show g --topic L", "lag 4 ... L logical 0"),
+            ("group reset g L --to last --queue logical:1 --dry-run", "would skip 2 messages"),
             ("group reset g L --to last --queue 1 --yes", "will skip 2 messages"),
             ("group delete a --yes", "deleted consumer group a"),
         )
@@ -104,6 +105,11 @@ async def test_dead_letters_and_messages(monkeypatch, autojump_clock):
             (f"dlq show g {first}", "poison"),
             (f"dlq redrive g {first}", f"{first} stored"),
             ("dlq list", "g 1 2"),
+        )
+        doctor = await site.run("doctor")  # the group that records redrives has a lag, and never a consumer
+        assert ("g has new dead letters" in doctor.stdout, "TRIMQ_REDRIVE" in doctor.stdout) == (True, False)
+        await steps(
+            site,
             (f"dlq edit g {second} --body fixed", "stored"),
             ("dlq list g --all", "redriven ... redriven"),
             ("message list %RETRY%g --contains fix", "fixed"),
@@ -141,6 +147,30 @@ async def test_brokers_and_accounts(monkeypatch, autojump_clock):
         assert len((await read(site, "account create shop --send T"))["secret"]) > 7
         await steps(site, ("account show shop", "Topic T"), ("account delete shop --yes", "deleted"))
         assert "shop" not in await site.succeed("account list")
+
+
+async def test_account_commands_print_json_and_revoke_says_what_stays(monkeypatch, autojump_clock, tmp_path):
+    accounts, acl = tmp_path / "accounts.toml", tmp_path / "plain_acl.yml"
+    accounts.write_text('[shop]\nsend = ["orders*", "T"]\n')
+    acl.write_text("accounts:\n- accessKey: old\n  secretKey: long-enough\n")
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await site.add_accounts()
+        assert list(json.loads((await site.run(f"account apply {accounts} -y --json")).stdout)["secrets"]) == ["shop"]
+        assert (await read(site, f"account import {acl}"))["imported"] == ["old"]
+        result = await site.run("account revoke shop --send orders --send T")
+        assert result.stdout == "taken from shop: Pub Topic:T\nshop has no rule for: Pub Topic:orders\n"
+        assert says(result.stderr, "shop is still allowed Pub Topic orders")
+        assert "Topic:T" not in result.stderr
+        assert (await read(site, "account grant shop --look"))["granted"] == ["Get Cluster:*"]
+        assert [each["allowed"] for each in await read(site, "account test shop look")] == [True, True]
+        revoked = await read(site, "account revoke shop --look")
+        assert (revoked["revoked"], revoked["still_allowed"]) == (["Get Cluster:*"], {})
+        assert len((await read(site, "account rotate shop"))["secret"]) > 7
+        assert (await read(site, "account rotate shop --finish --force"))["finished"]
+        assert "older secret is still valid" in (await site.run("account rotate shop --force")).stderr
+        assert not (await read(site, "account disable shop"))["enabled"]
+        result = await site.run("account show X")
+        assert (result.exit_code, result.stdout) == (1, "")
 
 
 DESTRUCTIVE = (

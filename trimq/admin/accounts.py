@@ -193,8 +193,16 @@ class AccountAdmin(AdminBase):
         return await self._in_turn(partial(change_rights, self.session, name=name, rights=_some(rights)))
 
     async def revoke(self, name: str, rights: Rights) -> list[Outcome]:
-        """Take rights away. What another pattern allows stays allowed."""
-        return await self._in_turn(partial(change_rights, self.session, name=name, rights=_some(rights), take=True))
+        """Take rights away. What another pattern allows stays allowed. `changes` has the rights that it had."""
+        wanted, taken = _some(rights), list[Rights]()
+
+        async def take(target: str) -> None:
+            taken.append(await change_rights(self.session, target, name, wanted, take=True))
+
+        return [
+            Outcome(each.broker, each.address, changes={rights_text([right]): (True, False) for right in had})
+            for each, had in zip(await self._in_turn(take), taken, strict=True)
+        ]
 
     async def delete_rule(self, name: str, resource: str, *, default: bool = False) -> list[Outcome]:
         """Delete an account's rules for a resource, whether they allow or deny."""
@@ -372,8 +380,8 @@ def new_secret() -> str:
     return "".join(random.SystemRandom().choices(string.ascii_letters + string.digits, k=SECRET_LENGTH))
 
 
-async def change_rights(session: Session, leader: str, name: str, rights: Rights, *, take: bool = False) -> None:
-    """Add actions to the policies of an account, or take them away."""
+async def change_rights(session: Session, leader: str, name: str, rights: Rights, *, take: bool = False) -> Rights:
+    """Add actions to the policies of an account, or take them away. Returns those that it had before."""
     subject = {"subject": f"User:{name}"}
     before = await acl_of(session, leader, name)
     known = allowed_actions(before)
@@ -389,6 +397,9 @@ async def change_rights(session: Session, leader: str, name: str, rights: Rights
             continue
         acl = AclInfo(subject=subject["subject"], policies=[PolicyInfo(policyType="Custom", entries=entries)])
         await session.request(leader, RequestCode.AUTH_UPDATE_ACL, subject, acl.to_json())
+    rules = [rule for rule in (_rules(before) if before else ()) if rule.allow and not rule.default]
+    had = {(rule.resource, action) for rule in rules for action in rule.actions}
+    return [right for right in rights if right in had]
 
 
 def _restrictions(acl: AclInfo | None, resource: str, lifted: set[str]) -> list[PolicyEntry]:

@@ -453,7 +453,12 @@ class GroupAdmin(AdminBase):
         """What `reset` would do to each queue of a topic."""
         await self._groups_of(topic)
         api = BrokerApi(self._instance)
-        current = {each.queue: each.consumer_offset for each in (await self.lag(group, topic)).queues}
+        queues = (await self.lag(group, topic)).queues
+        current = {each.queue: each.consumer_offset for each in queues}
+        # Asked about one topic, brokers report offsets even for a group that has never read it.
+        untouched = not is_derived(topic) and not any(each.behind_since_ms for each in queues)
+        if untouched and topic not in (await self.lag(group)).topics:
+            current = {}
 
         async def one(queue: Queue) -> OffsetChange:
             new, now = await api.offset_of(queue, to), current.get(queue)

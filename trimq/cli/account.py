@@ -5,7 +5,7 @@ Each replica group keeps its accounts in its own log; a change goes to the leade
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from copy import copy
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -118,36 +118,72 @@ async def _warn_of_stranded_queues(admin: Admin) -> None:
         )
 
 
-def _grant_or_revoke(take: bool) -> Callable[..., None]:
-    @with_admin
-    async def command(
-        admin: Admin, name: str, send: tuple[str, ...], read: tuple[str, ...], use: tuple[str, ...], look: bool
-    ) -> None:
-        rights = rights_of(send, read, use, look)
-        if not rights:
-            fail("name a right: --send, --read, --use or --look")
-        await _everywhere(admin.revoke(name, rights) if take else admin.grant(name, rights))
-        echo(f"{'taken from' if take else 'given to'} {name}: {rights_text(rights)}")
-
-    return command
+def _named_rights(send: Sequence[str], read: Sequence[str], use: Sequence[str], look: bool) -> Rights:
+    return rights_of(send, read, use, look) or fail("name a right: --send, --read, --use or --look")
 
 
-for _name, _take, _help in (
-    ("grant", False, "Give an account rights."),
-    ("revoke", True, "Revoke rights.\n\nWhat another pattern allows stays allowed: see `test`."),
-):
-    _command = click.argument("name")(_rights_options(namesrv_option(_grant_or_revoke(_take))))
-    account.command(_name, help=_help)(_command)
+def _report(as_json: bool, document: object, *lines: str) -> None:
+    if as_json:
+        print_json(document)
+    else:
+        echo(*lines)
+
+
+@account.command("grant")
+@click.argument("name")
+@_rights_options
+@namesrv_option
+@json_option
+@with_admin
+async def grant(admin: Admin, name: str, as_json: bool, **named: Any) -> None:
+    """Give an account rights."""
+    rights = _named_rights(**named)
+    await _everywhere(admin.grant(name, rights))
+    granted = [rights_text([right]) for right in rights]
+    _report(as_json, {"account": name, "granted": granted}, f"given to {name}: {', '.join(granted)}")
+
+
+@account.command("revoke")
+@click.argument("name")
+@_rights_options
+@namesrv_option
+@json_option
+@with_admin
+async def revoke(admin: Admin, name: str, as_json: bool, **named: Any) -> None:
+    """Revoke rights.
+
+    What another rule allows stays allowed, and the command warns about it.
+    """
+    rights = _named_rights(**named)
+    changed = {right for each in await _everywhere(admin.revoke(name, rights)) for right in each.changes}
+    texts = [rights_text([right]) for right in rights]
+    revoked, absent = [each for each in texts if each in changed], [each for each in texts if each not in changed]
+    allowed: dict[str, str] = {}
+    for action, resources in {**named, "look": ["*"] * named["look"]}.items():
+        for resource in resources:
+            for each in await admin.check_access(name, action, resource):
+                if each.allowed:
+                    allowed[rights_text([(f"{RIGHTS[action][0]}:{resource}", RIGHTS[action][1])])] = each.reason
+    _report(
+        as_json,
+        {"account": name, "revoked": revoked, "not_granted": absent, "still_allowed": allowed},
+        *[f"taken from {name}: {', '.join(revoked)}"] * bool(revoked),
+        *[f"{name} has no rule for: {', '.join(absent)}"] * bool(absent),
+    )
+    for right, reason in allowed.items():
+        echo(f"warning: {name} is still allowed {right}: {reason}", err=True)
 
 
 @account.command("disable")
 @click.argument("name")
 @click.option("--undo", is_flag=True, help="Enable it again.")
 @namesrv_option
+@json_option
 @with_admin
-async def disable(admin: Admin, name: str, undo: bool) -> None:
+async def disable(admin: Admin, name: str, undo: bool, as_json: bool) -> None:
     """Lock an account out, also on open connections."""
     await _everywhere(admin.enable_account(name, undo))
+    _report(as_json, {"account": name, "enabled": undo}, f"{'enabled' if undo else 'disabled'} account {name}")
 
 
 @account.command("rotate")
@@ -155,17 +191,26 @@ async def disable(admin: Admin, name: str, undo: bool) -> None:
 @click.option("--finish", is_flag=True, help="End the older secret. Refused while it was used within the last hour.")
 @click.option("--force", is_flag=True, help="With --finish: even if it is still in use.")
 @namesrv_option
+@json_option
 @with_admin
-async def rotate(admin: Admin, name: str, finish: bool, force: bool) -> None:
+async def rotate(admin: Admin, name: str, finish: bool, force: bool, as_json: bool) -> None:
     """Replace an account's secret, in two steps.
 
     The first run adds a secret. The older one stays valid until a run with --finish.
     """
     if finish:
         await _everywhere(admin.finish_rotation(name, force=force))
+        _report(as_json, {"account": name, "finished": True}, f"only the newest secret of {name} is valid now")
         return
-    echo(f"secret  {await _everywhere(admin.rotate_secret(name))}    (shown only now)")
-    echo(f"Change its clients, then: trimq account rotate {name} --finish")
+    secret = await _everywhere(admin.rotate_secret(name))
+    _report(
+        as_json,
+        {"account": name, "secret": secret},
+        f"secret  {secret}    (shown only now)",
+        f"Change its clients, then: trimq account rotate {name} --finish",
+    )
+    if force:
+        echo("warning: --force has no effect without --finish: the older secret is still valid", err=True)
 
 
 @account.command("delete")
@@ -180,10 +225,7 @@ def delete(name: str, yes: bool, namesrv: str, as_json: bool) -> None:
             fail(f"there is no account {name}")
         confirm_on_cluster(f"Delete account {name}", f"Clients that log in as {name} will be refused.")
     call(namesrv, lambda admin: _everywhere(admin.delete_account(name)))
-    if as_json:
-        print_json({"account": name, "deleted": True})
-    else:
-        echo(f"deleted account {name}")
+    _report(as_json, {"account": name, "deleted": True}, f"deleted account {name}")
 
 
 @account.command("remove", hidden=True)
@@ -229,9 +271,9 @@ def _print_rows(columns: list[str], rows: list[list[Any]], as_json: bool) -> Non
 @with_admin
 async def show(admin: Admin, name: str, as_json: bool) -> None:
     """Show an account's rights, and the age of its secrets."""
+    if (found := await admin.account(name)) is None:
+        fail(f"there is no account {name}")
     if as_json:
-        if (found := await admin.account(name)) is None:
-            fail(f"there is no account {name}")
         print_json(asdict(found))
         return
     for group, leader in sorted((await admin.session.leaders()).items(), key=lambda each: each[0] == each[1]):
@@ -251,10 +293,11 @@ async def show(admin: Admin, name: str, as_json: bool) -> None:
 
 @account.command("apply")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@yes_option
 @namesrv_option
+@json_option
 @with_admin
-async def apply(admin: Admin, file: Path, yes: bool) -> None:
+async def apply(admin: Admin, file: Path, yes: bool, as_json: bool) -> None:
     """Make accounts match a TOML file.
 
     It shows the difference first. The file has a table per account, with `send`, `read` and `use` (lists of names),
@@ -268,17 +311,22 @@ async def apply(admin: Admin, file: Path, yes: bool) -> None:
     except (tomllib.TOMLDecodeError, ValueError) as problem:
         fail(f"{file}: {problem}")
     steps = await admin.plan_accounts(plan)
-    echo(*map(_describe, steps) if steps else ["nothing differs"])
-    if steps and (yes or click.confirm("Do that?")):
-        secrets, created = {name: new_secret() for name in plan}, dict[str, None]()
-        try:
-            for step in steps:
-                await admin.change_account(step, secrets[step.name])
-                if step.action == "create":
-                    created[step.name] = None
-        finally:  # even after an error: nobody could log in without the secret
-            for name in created:
-                echo(f"user {name}  secret {secrets[name]}    (shown only now)")
+    echo(*map(_describe, steps) if steps else ["nothing differs"], err=as_json)
+    done: list[AccountChange] = []
+    secrets = {name: new_secret() for name in plan}
+    if steps and not yes and not click.confirm("Do that?", err=as_json):
+        steps = []
+    try:
+        for step in steps:
+            await admin.change_account(step, secrets[step.name])
+            done.append(step)
+    finally:  # even after an error: nobody could log in without the secret
+        created = {step.name: secrets[step.name] for step in done if step.action == "create"}
+        if not as_json:
+            for name, secret in created.items():
+                echo(f"user {name}  secret {secret}    (shown only now)")
+        elif done or not steps:
+            print_json({"applied": [_describe(step) for step in done], "secrets": created})
 
 
 def _describe(step: AccountChange) -> str:
@@ -306,14 +354,16 @@ def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: what a file h
 @click.argument("what", default="*")
 @click.option("--from", "address", default="", metavar="IP", help="The client's address.  [default: this machine's]")
 @namesrv_option
+@json_option
 @with_admin
-async def test(admin: Admin, name: str, action: str, what: str, address: str) -> None:
+async def test(admin: Admin, name: str, action: str, what: str, address: str, as_json: bool) -> None:
     """Check whether an account has a right, and by which rule.
 
     The exit status is 1 if it does not.
     """
     decisions = await admin.check_access(name, action, what, address=address)
-    echo(*(f"{each.broker}: {'yes' if each.allowed else 'no'}: {each.reason}" for each in decisions))
+    lines = [f"{each.broker}: {'yes' if each.allowed else 'no'}: {each.reason}" for each in decisions]
+    _report(as_json, [asdict(each) for each in decisions], *lines)
     if not all(each.allowed for each in decisions):
         raise click.exceptions.Exit(1)
 
@@ -321,8 +371,9 @@ async def test(admin: Admin, name: str, action: str, what: str, address: str) ->
 @account.command("import")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @namesrv_option
+@json_option
 @with_admin
-async def import_file(admin: Admin, file: Path) -> None:
+async def import_file(admin: Admin, file: Path, as_json: bool) -> None:
     """Import the accounts of RocketMQ's plain_acl.yml.
 
     Existing accounts get exactly the file's rights on topics and groups.
@@ -337,7 +388,8 @@ async def import_file(admin: Admin, file: Path) -> None:
         fail(f"{file} has no accounts")
     others = await _everywhere(admin.import_accounts(found))
     kept = [f"not in the file, left as they are: {', '.join(others)}"] if others else []
-    echo(f"{len(found)} accounts taken over", *kept, *notices)
+    document = {"imported": [each["accessKey"] for each in found], "kept": others, "notices": notices}
+    _report(as_json, document, f"{len(found)} accounts taken over", *kept, *notices)
 
 
 @account.command("audit")

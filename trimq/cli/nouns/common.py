@@ -11,6 +11,7 @@ import click
 from trimq.cli.connection import target
 from trimq.cli.output import confirm, echo, json_option, namesrv_option, print_json, run_async
 from trimq.errors import Denied
+from trimq.message.names import LOGICAL_GROUP
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
@@ -27,6 +28,7 @@ __all__ = [
     "dry_run_option",
     "invoke",
     "plan_and_apply",
+    "queue_label",
     "report",
     "restriction",
     "visible",
@@ -120,6 +122,11 @@ def report(summary: str, outcomes: Sequence[Outcome], as_json: bool) -> None:
                 changed_in.setdefault(f"{key}: {before} -> {now}", []).append(each.broker)
     for change, brokers in changed_in.items():
         echo(f"  {change}" + f" (in {', '.join(brokers)})" * (len(brokers) < len(outcomes)))
+
+
+def queue_label(broker: str, number: int) -> str:
+    """A queue's name in tables and options. A logical queue belongs to no replica group for good."""
+    return f"{'logical' if broker == LOGICAL_GROUP else broker}:{number}"
 
 
 def count(number: int, noun: str) -> str:

@@ -18,6 +18,7 @@ from trimq.cli.nouns.common import (
     count,
     dry_run_option,
     invoke,
+    queue_label,
     report,
     visible,
 )
@@ -148,7 +149,14 @@ def show(group: str, topic: str, namesrv: str, as_json: bool) -> None:
         print_table(
             ["topic", "queue", "offset", "end", "lag", "behind since"],
             [
-                [q["topic"], f"{q['broker']}:{q['queue']}", q["offset"], q["end"], q["lag"], ago(q["behind_since_ms"])]
+                [
+                    q["topic"],
+                    queue_label(q["broker"], q["queue"]),
+                    q["offset"],
+                    q["end"],
+                    q["lag"],
+                    ago(q["behind_since_ms"]),
+                ]
                 for q in found["queues"]
             ],
         )
@@ -297,7 +305,7 @@ def reset(
     async def preview(admin: Admin) -> dict[Queue, _Move]:
         await admin.group_info(group)
         changes = await admin.preview_reset(group, topic, Start.FIRST if isinstance(position, int) else position)
-        chosen = [each for each in changes if queue in (None, f"{each.queue.id}", _label(each.queue))]
+        chosen = [each for each in changes if queue is None or queue in _spellings(each.queue)]
         if queue is not None and len(chosen) != 1:
             known = ", ".join(_label(each.queue) for each in chosen or changes)
             raise BadRequest(f"--queue {queue} does not name one queue of {topic}", advice=f"choose from {known}")
@@ -324,11 +332,18 @@ class _Move(NamedTuple):
 
 
 def _label(queue: Queue) -> str:
-    return f"{queue.group}:{queue.id}"
+    return queue_label(queue.group, queue.id)
+
+
+def _spellings(queue: Queue) -> tuple[str, ...]:
+    """What `--queue` accepts for a queue: its number, or its name as in a table or in JSON."""
+    return f"{queue.id}", _label(queue), f"{queue.group}:{queue.id}"
 
 
 def _effect(moves: Collection[_Move]) -> str:
     steps = [each.new - each.old for each in moves if each.old is not None]
+    if moves and not steps:
+        return "start reading this topic, which it has not read so far"
     back, forward = -sum(step for step in steps if step < 0), sum(step for step in steps if step > 0)
     effects = [f"replay {count(back, 'message')}"] * bool(back) + [f"skip {count(forward, 'message')}"] * bool(forward)
     if unread := len(moves) - len(steps):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -19,6 +19,7 @@ from trimq.cli.nouns.common import (
     dry_run_option,
     invoke,
     plan_and_apply,
+    queue_label,
     report,
     restriction,
     visible,
@@ -122,7 +123,7 @@ def show(topic: str, namesrv: str, as_json: bool) -> None:
     echo()
     print_table(
         ["queue", "first offset", "end offset", "messages", "last message"],
-        [[f"{q.queue.group}:{q.queue.id}", q.first, q.end, q.messages, ago(q.last_ms)] for q in queues],
+        [[queue_label(q.queue.group, q.queue.id), q.first, q.end, q.messages, ago(q.last_ms)] for q in queues],
     )
     echo()
     if lags:
@@ -257,6 +258,8 @@ def retention(
         warning = "Messages over the limit will be deleted, read or not."
         confirm_on_cluster(f"Limit topic {topic}", *_at_stake(namesrv, topic, broker), warning)
     outcomes = call(namesrv, lambda admin: admin.set_retention(topic, age=age, queue_size=queue_size, broker=broker))
+    words = {"reserve.time": "age", "reserve.bytes": "queue size"}  # as the options, not as the stored attributes
+    outcomes = [replace(it, changes={words.get(key, key): pair for key, pair in it.changes.items()}) for it in outcomes]
     report(f"set the retention of {topic}", outcomes, as_json)
 
 
