@@ -166,18 +166,23 @@ class Admin:
         name: str,
         *,
         queues: int | None = None,
+        write_queues: int | None = None,
         perm: int | None = None,
         attributes: str = "",
         cluster: str | None = None,
         broker: str | None = None,
         timeout: float | None = None,
     ) -> list[Outcome]:
-        """Change the given settings of an existing topic. `queues` is the number in each replica group."""
+        """Change the given settings of an existing topic. `queues` is the number in each replica group.
+
+        A lower `write_queues` lets consumers empty the other queues before they are removed.
+        """
         return self._portal.call(
             partial(
                 self._inner.update_topic,
                 name,
                 queues=queues,
+                write_queues=write_queues,
                 perm=perm,
                 attributes=attributes,
                 cluster=cluster,
@@ -710,7 +715,7 @@ class Admin:
         return self._portal.call(partial(self._inner.grant, name, rights), timeout)
 
     def revoke(self, name: str, rights: Rights, *, timeout: float | None = None) -> list[Outcome]:
-        """Take rights away. What another pattern allows stays allowed."""
+        """Take rights away. What another pattern allows stays allowed. `changes` has the rights that it had."""
         return self._portal.call(partial(self._inner.revoke, name, rights), timeout)
 
     def delete_rule(
