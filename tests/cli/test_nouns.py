@@ -143,6 +143,9 @@ async def test_brokers_and_accounts(monkeypatch, autojump_clock):
             ("broker drain broker-b --dry-run", "nothing was changed"),
             ("broker sync", "broker-a added nothing"),
         )
+        chosen = (await read(site, "broker transfer broker-a"))["to"]
+        await trio.sleep(1)
+        assert (await read(site, "broker show broker-a"))["leader"] == chosen != follower
         await site.add_accounts()
         assert len((await read(site, "account create shop --send T"))["secret"]) > 7
         await steps(site, ("account show shop", "Topic T"), ("account delete shop --yes", "deleted"))

@@ -20,6 +20,7 @@ from trimq.cli.nouns.common import (
 from trimq.cli.output import echo, fail, print_fields, print_json, print_table, yes_option
 
 if TYPE_CHECKING:
+    from trimq.admin.api import Admin
     from trimq.admin.replica_groups import GroupReport
 
 __all__ = ["command"]
@@ -181,11 +182,18 @@ def set_config(**options: Any) -> None:
 @_name
 @click.option("--to", "node", default="", metavar="NODE", help="The new leader.  [default: the best candidate]")
 @common_options
-def transfer(**options: Any) -> None:
+def transfer(group: str, node: str, namesrv: str, as_json: bool) -> None:
     """Transfer leadership to another replica."""
-    from trimq.cli.admin import group
 
-    invoke(group.transfer, **options)
+    async def hand_over(admin: Admin) -> str | None:
+        await admin.transfer_leader(group, node)
+        return node or (await admin.replica_groups(group))[0].leader
+
+    leader = call(namesrv, hand_over)
+    if as_json:
+        print_json({"group": group, "to": leader})
+    else:
+        echo(f"{group}: leadership handed over" + (f" to {leader}" if leader else ""))
 
 
 @command.command("add-replica")
