@@ -105,11 +105,6 @@ async def test_dead_letters_and_messages(monkeypatch, autojump_clock):
             (f"dlq show g {first}", "poison"),
             (f"dlq redrive g {first}", f"{first} stored"),
             ("dlq list", "g 1 2"),
-        )
-        doctor = await site.run("doctor")  # the group that records redrives has a lag, and never a consumer
-        assert ("g has new dead letters" in doctor.stdout, "TRIMQ_REDRIVE" in doctor.stdout) == (True, False)
-        await steps(
-            site,
             (f"dlq edit g {second} --body fixed", "stored"),
             ("dlq list g --all", "redriven ... redriven"),
             ("message list %RETRY%g --contains fix", "fixed"),
@@ -126,6 +121,13 @@ async def test_dead_letters_and_messages(monkeypatch, autojump_clock):
         for line in ("dlq list --all", "dlq list g", "message delayed", "schedule list"):
             assert await read(site, line) == []
         assert [each["body"] for each in await read(site, "message list T --limit 3")] == ["waits", "waits", "poison"]
+
+
+async def test_the_group_that_records_redrives_is_no_finding(monkeypatch, autojump_clock):
+    async with open_site(monkeypatch, autojump_clock) as site:
+        await steps(site, ("dlq redrive g --all", "stored"), ("send %DLQ%g failed-again", "stored"))
+        findings = [each["what"] for each in json.loads((await site.run("doctor --json")).stdout)]
+        assert [each for each in findings if "consumer" in each] == ["g has no consumer"]
 
 
 async def test_brokers_and_accounts(monkeypatch, autojump_clock):
