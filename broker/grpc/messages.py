@@ -33,12 +33,12 @@ from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import ENTRIES_MAX, Commands, Exchange, GrpcClient, Steps
 from trimq.grpc.decisions import transaction_id
 from trimq.grpc.route import QUEUES_OF_NEW, route_request
-from trimq.grpc.status import Code, Refusal, common, status_of
+from trimq.grpc.status import Code, Refusal, common, status_of, validate_name
 from trimq.logs import ThrottledLog
 from trimq.message import properties
 from trimq.message.compression import decompress
 from trimq.message.ids import host_text, offset_message_id, parse_offset_message_id
-from trimq.message.names import DEFAULT_TOPIC, DLQ_PREFIX
+from trimq.message.names import DEFAULT_TOPIC, DLQ_PREFIX, check_topic
 from trimq.message.record import Record
 from trimq.message.sysflag import COMPRESSED, COMPRESSION_ZLIB, TRANSACTION_PREPARED
 from trimq.wire.body.route import TopicRouteData
@@ -122,7 +122,7 @@ def properties_of(message: pb.Message, kind: int) -> str:
     system = message.system_properties
     if len(message.user_properties) > USER_PROPERTIES_MAX:
         raise Refusal(
-            Code.ILLEGAL_MESSAGE_PROPERTY_KEY,
+            Code.MESSAGE_PROPERTIES_TOO_LARGE,
             f"{len(message.user_properties)} properties: a message has at most {USER_PROPERTIES_MAX}",
         )
     for name in message.user_properties:
@@ -312,6 +312,8 @@ class Sending(Feature):
             budget -= decompressed
             topic, system = message.topic.name, message.system_properties
             known = self._state.topics.get(topic.encode())
+            if known is None:
+                validate_name(check_topic, topic, Code.ILLEGAL_TOPIC)
             _check_type(topic, known, kind)
             raw = properties_of(message, kind)
             key = system.message_group if kind == pb.FIFO else implied_key(known, system.keys)

@@ -41,8 +41,8 @@ from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import ENTRIES_MAX, NODE, Commands, Exchange, GrpcClient, Steps
 from trimq.grpc.route import Routing, assignment
 from trimq.grpc.settings import BACKOFF_S, BODY_MAX
-from trimq.grpc.status import OK, Code, Refusal, common, status_of
-from trimq.message.names import LOGICAL_GROUP, retry_topic
+from trimq.grpc.status import OK, Code, Refusal, common, status_of, validate_name
+from trimq.message.names import LOGICAL_GROUP, check_group, retry_topic
 from trimq.message.pop import ANY_QUEUE, NORMAL, real_topic
 from trimq.message.properties import get
 from trimq.message.tags import tags_in
@@ -133,6 +133,7 @@ class Receiving(Feature):
         group, topic = request.group.name, request.message_queue.topic.name
         requested = request.HasField("invisible_duration") and not request.auto_renew
         invisible_ms = _invisible(milliseconds(request.invisible_duration)) if requested else KEPT_MS
+        validate_name(check_group, group, Code.ILLEGAL_CONSUMER_GROUP)
         ordered = self._ordered(group)
         poll_ms = milliseconds(request.long_polling_timeout) if request.HasField("long_polling_timeout") else POLL_MS
         own = yield from self._assigning.share(exchange, group, topic)

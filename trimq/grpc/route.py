@@ -18,8 +18,8 @@ from typing import Final
 
 from trimq.grpc import rocketmq_pb2 as pb
 from trimq.grpc.calls import NODE, Commands, Exchange, GrpcClient, Steps
-from trimq.grpc.status import OK, status_of
-from trimq.message.names import DEFAULT_TOPIC
+from trimq.grpc.status import OK, Code, status_of, validate_name
+from trimq.message.names import DEFAULT_TOPIC, check_topic
 from trimq.message.pop import ANY_QUEUE
 from trimq.wire.body.route import TopicRouteData
 from trimq.wire.codes import RequestCode, ResponseCode
@@ -76,6 +76,7 @@ class Routing:
     ) -> Generator[Commands, Commands, pb.QueryRouteResponse]:
         """The same for a client that is connected by another address, perhaps."""
         topic = resource.name
+        validate_name(check_topic, topic, Code.ILLEGAL_TOPIC)
         (response,) = yield [route_request(topic)]
         queues_max = None
         if response.code == ResponseCode.TOPIC_NOT_EXIST:

@@ -7,15 +7,16 @@ give a handle up only after INVALID_RECEIPT_HANDLE.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from typing import Final
 
+from trimq.errors import BadName
 from trimq.grpc.rocketmq_pb2 import Status
 from trimq.wire.codes import ResponseCode
 from trimq.wire.command import Command
 
-__all__ = ["OK", "Code", "Refusal", "common", "status_of"]
+__all__ = ["OK", "Code", "Refusal", "common", "status_of", "validate_name"]
 
 
 class Code(IntEnum):
@@ -45,6 +46,7 @@ class Code(IntEnum):
     MESSAGE_BODY_TOO_LARGE = 41301
     TOO_MANY_REQUESTS = 42900
     LITE_SUBSCRIPTION_QUOTA_EXCEEDED = 42902
+    MESSAGE_PROPERTIES_TOO_LARGE = 43101
     INTERNAL_SERVER_ERROR = 50001
     HA_NOT_AVAILABLE = 50002
     NOT_IMPLEMENTED = 50100
@@ -81,6 +83,14 @@ class Refusal(Exception):
     def __init__(self, code: Code, text: str) -> None:
         super().__init__(text)
         self.status = Status(code=code, message=text)
+
+
+def validate_name(check: Callable[[str], str], name: str, code: Code) -> None:
+    """Raises `Refusal` with this code if `check` rejects the name."""
+    try:
+        check(name)
+    except BadName as error:
+        raise Refusal(code, str(error)) from None
 
 
 def status_of(response: Command) -> Status:
