@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
 from trimq.admin.session import ChangeFailed, Outcome, Session
-from trimq.errors import BadRequest, TrimqError
+from trimq.errors import BadRequest, BrokerError, TrimqError
 from trimq.wire.body.account import AclInfo, AuditLine, PolicyEntry, PolicyInfo, UserInfo
 from trimq.wire.body.base import decode_body
 from trimq.wire.codes import RequestCode
@@ -428,3 +428,23 @@ def allowed_actions(acl: AclInfo | None) -> dict[str, set[str]]:
             if entry.decision == "Allow" and policy.policyType != "Default" and not entry.sourceIps:
                 found[entry.resource] = set(entry.actions or ())
     return found
+
+
+async def users_at(session: Session, broker: str) -> list[UserInfo]:
+    """One broker's accounts. Apache's brokers include the secrets."""
+    return decode_body((await session.request(broker, RequestCode.AUTH_LIST_USER)).body or b"[]", list[UserInfo])
+
+
+async def put_account(session: Session, broker: str, user: UserInfo, acl: AclInfo | None) -> None:
+    """Create an account with its policies. If they are refused it is deleted again, so that none is left incomplete."""
+    named = {"username": user.username or ""}
+    await session.request(broker, RequestCode.AUTH_CREATE_USER, named, user.to_json())
+    if acl is not None and (policies := [policy for policy in acl.policies or () if policy.entries]):
+        subject = {"subject": f"User:{user.username}"}
+        try:
+            await session.request(
+                broker, RequestCode.AUTH_CREATE_ACL, subject, replace(acl, policies=policies).to_json()
+            )
+        except BrokerError:
+            await session.request(broker, RequestCode.AUTH_DELETE_USER, named)
+            raise

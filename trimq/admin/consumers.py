@@ -13,7 +13,7 @@ from msgspec import to_builtins
 from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
-from trimq.admin.session import Changes, Outcome, Session, in_parallel, leaders, optional, strict
+from trimq.admin.session import Changes, Outcome, Session, if_supported, in_parallel, leaders, optional, strict
 from trimq.admin.times import utc
 from trimq.admin.topics import counted, delete_at, known_route, readers_of
 from trimq.client.connection import refusal
@@ -36,6 +36,7 @@ from trimq.remoting.progress import complete_progress
 from trimq.wire.body.base import Body, convert_body, decode_body, encode_body
 from trimq.wire.body.consumer_group import SubscriptionGroupConfig
 from trimq.wire.body.heartbeat import MQ
+from trimq.wire.body.pop import RequestModeTable, SetRequestModeRequest
 from trimq.wire.body.retry import GroupRetryPolicy, retry_max_times
 from trimq.wire.body.running import ConsumerRunningInfo, read_consumer_table, read_reset_body
 from trimq.wire.body.stats import (
@@ -723,3 +724,13 @@ async def traffic(session: Session, topic: str, at: dict[str, str]) -> list[Traf
 
     groups = sorted({group for each in readers for group in each})
     return await in_parallel(groups, one) or [Traffic(topic, None, 0, came, 0.0, came_day, 0)]
+
+
+async def request_modes_at(session: Session, broker: str) -> dict[str, dict[str, SetRequestModeRequest]]:
+    """Topic → consumer group → whether it pulls or pops, where that was set. Empty before RocketMQ 5."""
+    response = await if_supported(session.request(broker, RequestCode.GET_ALL_MESSAGE_REQUEST_MODE))
+    return RequestModeTable.from_json(response.body).messageRequestModeMap if response and response.body else {}
+
+
+async def put_request_mode(session: Session, broker: str, mode: SetRequestModeRequest) -> None:
+    await session.request(broker, RequestCode.SET_MESSAGE_REQUEST_MODE, body=mode.to_json())

@@ -34,6 +34,8 @@ from trimq.wire.headers.pull import ViewMessageHeader
 __all__ = ["LEVELS_TOPIC", "Waiting", "destination"]
 
 LEVELS_TOPIC = "SCHEDULE_TOPIC_XXXX"
+REVIVE_PREFIX = "rmq_sys_REVIVE_LOG_"
+"""With the cluster's name, the topic for which RocketMQ keeps pops and acknowledgements as timers."""
 TRANSIT_S = 10.0
 """So long a group may bring none of its messages in transit home."""
 AT_ONCE = 32
@@ -83,7 +85,8 @@ class Waiting:
         levels = sum(map(len, (await self._levels()).values()))
         if await is_trimq(self._session, self._broker):
             return levels + TimerList.from_json((await self._request(RequestCode.LIST_TIMERS, maxNum="1")).body).waiting
-        return levels + sum((await self._rocketmq_timers()).values())
+        timers = await self._rocketmq_timers()
+        return levels + sum(count for topic, count in timers.items() if not topic.startswith(REVIVE_PREFIX))
 
     async def undecided(self) -> int:
         """Open transactions of all topics. Apache's brokers count a decided one until their next check."""
@@ -95,6 +98,29 @@ class Waiting:
         done = await self._try(RequestCode.QUERY_CONSUMER_OFFSET, consumerGroup="CID_RMQ_SYS_TRANS", **HALVES)
         end = await self._request(RequestCode.GET_MAX_OFFSET, **HALVES)
         return max(0, int(end.ext["offset"]) - (int(done.ext["offset"]) if done else 0))
+
+    async def has_unsettled_pops(self, reader: PullConsumer, cluster: str) -> bool:
+        """Whether a RocketMQ broker may still redeliver a popped message. trimq's offsets never pass such a message.
+
+        RocketMQ advances the offset when it delivers, and writes a checkpoint. That waits in a timer for the invisible
+        time, and then in the revive topic, whose reader moves what was not acknowledged to a retry topic.
+        """
+        topic = REVIVE_PREFIX + cluster
+        if self._broker == LOGICAL_GROUP or await is_trimq(self._session, self._broker):
+            return False
+        if (await self._rocketmq_timers()).get(topic):
+            return True
+        for queue, bounds in (await queue_offsets(self._session, topic, self._broker) or {}).items():
+            ext = {"consumerGroup": "CID_RMQ_SYS_REVIVE_GROUP", "topic": topic, "queueId": str(queue.queueId)}
+            done = await self._try(RequestCode.QUERY_CONSUMER_OFFSET, **ext, setZeroIfNotFound="false")
+            # The offset is that of the last checkpoint that was handled. Acknowledgements may follow it for ever.
+            at = max(bounds.minOffset, int(done.ext["offset"]) + 1 if done else 0)
+            while at < bounds.maxOffset:
+                got = await reader.read_stored(Queue(topic, self._broker, queue.queueId), at, max=1024, wait=0)
+                if got.next_offset <= at or any(get(it.properties, b"TAGS") == b"ck" for it in iter_records(got.body)):
+                    return True
+                at = got.next_offset
+        return False
 
     async def read(self, reader: PullConsumer, topics: Container[str]) -> AsyncIterator[bytes]:
         """The record of each message for these topics that waits now, and still does when this ends; some more."""

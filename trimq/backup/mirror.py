@@ -41,11 +41,12 @@ from trimq.backup.cluster import (
     spans,
 )
 from trimq.backup.destination import Destination
+from trimq.backup.pops import LITE_POSITIONS, copy_request_modes, loses_lite_positions
 from trimq.backup.restore import OPTIONS, QueueCopier, ids_from, unique_id
 from trimq.client.producer import Producer, open_producer
 from trimq.client.timing import side_by_side
 from trimq.errors import BadInput, BadRequest, NoRoute, TrimqError
-from trimq.message.names import LOGICAL_GROUP
+from trimq.message.names import LOGICAL_GROUP, group_of_retry
 from trimq.message.record import Record, unpack_records
 from trimq.platform import sync_file
 from trimq.wire.body.catalog import CatalogEntry
@@ -133,6 +134,8 @@ class Mirrored:
     """Consumer groups that have advanced at the destination, and keep their offsets there."""
     left_out: list[str]
     """Of accounts, subscriptions, schedules and cuts: what the source does not hand out, or the destination take."""
+    unsettled_pops: bool = False
+    """RocketMQ may yet redeliver popped messages, which the offsets have passed: they are copied when it does."""
 
 
 class Mirror:
@@ -165,6 +168,7 @@ class Mirror:
         self._copied = 0
         self._groups: set[str] = set()
         self._waiting = self._undecided = 0
+        self._unsettled_pops = self._resumed = False
         self._last_news = 0.0
         self._saving = anyio.Lock()
 
@@ -185,11 +189,13 @@ class Mirror:
             trouble=next(iter(self._errors.values()), ""),
             ahead=sorted(self._ahead),
             left_out=sorted(self._left_out),
+            unsettled_pops=self._unsettled_pops,
         )
 
     async def run(self, report: Callable[[Mirrored], None], quiet_s: float | None = None) -> Mirrored:
         """`report` hears every few seconds how it stands; `quiet_s`: end when nothing has come for so long."""
         self._tracks = await anyio.to_thread.run_sync(self._load)
+        self._resumed = bool(self._tracks.queues)
         self._last_news = anyio.current_time()
         try:
             async with (
@@ -257,7 +263,10 @@ class Mirror:
 
     async def _finish(self, reader: trimq.PullConsumer) -> bool:
         """Hand everything else over if every message that the source has now is copied."""
-        catalog = await read_saved(self._source, await describe(self._source, self._topics))
+        before = await describe(self._source, self._topics)
+        catalog = await read_saved(self._source, before)
+        pops = [await Waiting(self._source, name).has_unsettled_pops(reader, it.cluster) for name, it in before.items()]
+        self._unsettled_pops = any(pops)
         brokers, queues = await self._survey()
         if self.stands.behind or any(str(span.place) not in self._tracks.queues for span in queues):
             return False
@@ -270,6 +279,9 @@ class Mirror:
         catalog = catalog.restricted(topics, {group for broker in brokers.values() for group in broker.groups})
         self._left_out.update(catalog.left_out)
         await self._merge(catalog.entries)
+        await copy_request_modes(self._source, self._target, self._pairs, topics)
+        if await loses_lite_positions(self._source, self._target, self._pairs, brokers):
+            self._left_out.add(LITE_POSITIONS)
         for cut in catalog.cuts:
             ends = {self._destination.queue(q): tracks[q].place(end) for q, end in cut.offsets.items() if q in tracks}
             await put_cut(self._target, cut, ends, topics, self._left_out)
@@ -287,11 +299,13 @@ class Mirror:
         arrived: dict[str, list[int]] = {}
         if track is None:
             _, end = await there.bounds(target)
-            if end:
+            # After the switch, a group's first retry at the source may follow its first at the destination.
+            if end and not (self._resumed and group_of_retry(span.topic)):
                 raise BadRequest(
                     f"{target} has messages already", advice="mirror into a cluster without this topic, or name others"
                 )
-            track = self._tracks.queues[str(span.place)] = MirroredQueue(source=span.first, target=0)
+            track = MirroredQueue(source=span.first, target=end, foreign=0 if end else None)
+            self._tracks.queues[str(span.place)] = track
             await self._save()
         else:
             arrived = await ids_from(there, target, track.target)

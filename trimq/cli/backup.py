@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -166,6 +166,7 @@ async def _restore(
     metavar="SECONDS",
     help="End when everything is copied and nothing has come for so long.  [default: go on until Ctrl-C]",
 )
+@click.option("--accounts", is_flag=True, help="First copy the accounts that the destination lacks. Needs an admin.")
 @json_option
 def mirror(
     file: Path,
@@ -175,6 +176,7 @@ def mirror(
     brokers: tuple[str, ...],
     rewind: bool,
     quiet_s: float | None,
+    accounts: bool,
     as_json: bool,
 ) -> None:
     """Copy a running cluster into another one and go on with what comes; FILE remembers how far it is.
@@ -182,9 +184,8 @@ def mirror(
     Consumer groups are put where they stand at the source until they have members here. To switch: stop the producers
     and consumers of the source, wait for the end, start them here. After an interruption the same command goes on.
     """
-    run_async(
-        partial(_mirror, file, source, namesrv, topics, read_properties(brokers, "--broker"), rewind, quiet_s, as_json)
-    )
+    pairs = read_properties(brokers, "--broker")
+    run_async(partial(_mirror, file, source, namesrv, topics, pairs, rewind, quiet_s, accounts, as_json))
 
 
 async def _mirror(
@@ -195,9 +196,12 @@ async def _mirror(
     brokers: dict[str, str],
     rewind: bool,
     quiet_s: float | None,
+    accounts: bool,
     as_json: bool,
 ) -> None:
     import trimq
+    from trimq.backup.accounts import copy_accounts
+    from trimq.backup.catalog import ACCOUNTS
     from trimq.backup.mirror import Mirror, Mirrored
 
     def report(now: Mirrored) -> None:
@@ -205,15 +209,24 @@ async def _mirror(
         if now.trouble:
             echo(f"waiting for the source: {now.trouble}", err=True)
 
+    if accounts:
+        async with trimq.connect(source) as old, trimq.connect(namesrv) as new:
+            copied = await copy_accounts(old, new)
+        kept = f"; left as they are at the destination: {', '.join(copied.kept)}" if copied.kept else ""
+        echo(f"{len(copied.created):,} accounts copied{kept}", err=True)
     async with trimq.connect(source) as old, trimq.connect(namesrv) as new:
         done = await Mirror(old, new, file, topics, brokers, rewind=rewind).run(report, quiet_s)
+    if accounts:
+        done = replace(done, left_out=[part for part in done.left_out if part != ACCOUNTS])
     if as_json:
         print_json(asdict(done))
     else:
         echo(f"{done.copied:,} messages copied, and {done.groups} consumer groups stand where they stood: switch now")
     _report_ahead(done.ahead)
     _left_out("not copied", done.left_out, done.waiting, done.undecided, topics)
-    if done.waiting or done.undecided:
+    if done.unsettled_pops:
+        echo("not copied: popped messages that were not acknowledged, until their invisible time ends", err=True)
+    if done.waiting or done.undecided or done.unsettled_pops:
         echo("keep the source running: the same command copies them once they are in their topics", err=True)
     if done.expired:
         fail(f"{done.expired:,} messages expired at the source before they were copied")

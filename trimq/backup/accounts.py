@@ -1,0 +1,87 @@
+"""Copies accounts, with their secrets and policies, between running clusters of trimq or RocketMQ (ACL 2.0)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import trimq
+from trimq.admin.accounts import acl_of, put_account, users_at
+from trimq.admin.replica_groups import is_trimq
+from trimq.backup.catalog import read_accounts
+from trimq.backup.cluster import replica_groups
+from trimq.errors import BadRequest, BrokerError
+from trimq.wire.body.account import AclInfo, UserInfo
+from trimq.wire.body.base import convert_body
+from trimq.wire.body.catalog import AccountRecord
+
+__all__ = ["CopiedAccounts", "copy_accounts"]
+
+_Account = tuple[UserInfo, AclInfo | None]
+
+
+@dataclass(frozen=True, slots=True)
+class CopiedAccounts:
+    created: list[str]
+    kept: list[str]
+    """The destination has accounts of these names, which were not changed."""
+
+
+async def copy_accounts(source: trimq.Client, target: trimq.Client) -> CopiedAccounts:
+    """Create the source's accounts at each broker of the target that lacks them. Both clients must be admins.
+
+    Raises `BadRequest`, after copying the others, if the target refuses some.
+    """
+    accounts, session = await _read(source), target.admin.session
+    own = session.credentials.user if session.credentials else None
+    created: set[str] = set()
+    refused: dict[str, str] = {}
+    for group in await replica_groups(target):
+        present = {user.username for user in await users_at(session, group.name)}
+        # The first account turns authentication on, so it must be the one that signs.
+        for name in sorted(accounts.keys() - present, key=lambda name: (name != own, name)):
+            try:
+                await put_account(session, group.name, *accounts[name])
+                created.add(name)
+            except BrokerError as error:
+                refused[name] = f"{name} ({error.remark})"
+    if refused:
+        raise BadRequest(
+            f"the destination refuses the accounts {', '.join(refused.values())}",
+            advice="change them at the source, or create them at the destination, and run the command again",
+        )
+    return CopiedAccounts(sorted(created), sorted(accounts.keys() - created))
+
+
+async def _read(mq: trimq.Client) -> dict[str, _Account]:
+    """RocketMQ's brokers each keep their own accounts. Copying one of two versions would lock clients out."""
+    session = mq.admin.session
+    accounts: dict[str, _Account] = {}
+    for group in await replica_groups(mq):
+        secrets = {}
+        if await is_trimq(session, group.name):
+            entries = [each for each in await read_accounts(mq, [group.name]) if each.value is not None]
+            secrets = {each.name: convert_body(each.value, AccountRecord).secrets[0][0] for each in entries}
+        for listed in await users_at(session, group.name):
+            name = listed.username or ""
+            user = UserInfo(
+                username=name,
+                password=secrets.get(name, listed.password),
+                userType=listed.userType,
+                userStatus=listed.userStatus,
+            )
+            acl = await acl_of(session, group.name, name)
+            first_user, first_acl = accounts.setdefault(name, (user, acl))
+            if first_user != user or _policies(first_acl) != _policies(acl):
+                raise BadRequest(
+                    f"the account {name} differs between the brokers of the source",
+                    advice="give it the same secret and policies on all of them",
+                )
+    return accounts
+
+
+def _policies(acl: AclInfo | None) -> set[object]:
+    return {
+        (policy.policyType, it.resource, it.decision, frozenset(it.actions or ()), frozenset(it.sourceIps or ()))
+        for policy in (acl.policies or () if acl else ())
+        for it in policy.entries or ()
+    }
