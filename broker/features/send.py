@@ -27,7 +27,7 @@ from broker.metadata.groups import retry_policy
 from broker.metadata.retry_topics import is_retry, named_owner, possible_owners
 from broker.metadata.topic_rules import Use, conflict
 from broker.queues.delivery import Dead, DeliveryEvent, consumer_policy, transition
-from broker.queues.produce import ATOMIC, BATCH, SEND, Pipeline
+from broker.queues.produce import ATOMIC, BATCH, SEND, Pipeline, is_deferred
 from broker.replication.base import NotLeading, Overloaded
 from broker.server.request import Refused, TypedRequest, later
 from broker.server.routes import Needs, hot_route
@@ -124,6 +124,8 @@ class SendProcessor(Feature):
         self._counters.took(1, len(head.body), header.topic)
 
     def _admit_batch(self, head: PutMessage, request: TypedRequest[SendHeader], response: Response) -> None:
+        if is_deferred(head.properties):
+            raise illegal("a batch cannot hold delayed or transactional messages: send those one by one")
         sends, head.properties = self._admission.sends, b""
         plain = None if self._pipeline.reads_elements(head.topic) else sends.plain_batch(head, request.body)
         try:

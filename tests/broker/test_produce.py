@@ -220,6 +220,8 @@ async def test_a_deferred_message_waits_or_is_refused(props: dict[str, str], aut
             assert await entrance(site, case) == ""
         for entrance in (batch, atomic, reply):
             assert "delayed or transactional" in await entrance(site, case), entrance.__name__
+        ext, body = header(case, batch=True).to_short_ext(), encode_batch([BatchElement(b"x", b"", 0)])
+        assert "delayed or transactional" in refusal_of(await site.user.request(Code.SEND_BATCH_MESSAGE, ext, body))
         assert (stored(site), await read(site, 0)) == (2, [])
 
 
