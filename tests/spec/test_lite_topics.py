@@ -188,6 +188,20 @@ async def test_operators_see_subscribers_and_lag(cluster, mq):
         assert not lite_rows(cluster)
 
 
+@simulated()
+async def test_a_change_of_attributes_reports_those_that_stay(cluster, mq):
+    async with mq.lite("chat", group="web"):
+        pass
+    bound, model = {"lite.bind.topic": "chat"}, {"lite.sub.model": "Exclusive"}
+    for change, reported in [
+        (model, {"attributes": (bound, bound | model)}),
+        (model, {}),
+        ({"-lite.sub.model": ""}, {"attributes": (bound | model, bound)}),
+    ]:
+        outcomes = await mq.admin.update_group("web", settings={"attributes": change})
+        assert outcomes[0].changes == reported
+
+
 @simulated(accounts=True)
 async def test_refusals(cluster, mq):
     await mq.admin.create_topic("plain", queues=1)

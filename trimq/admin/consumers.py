@@ -671,6 +671,8 @@ async def _change_group(session: Session, group: str, wanted: Settings, address:
     before = await settings_at(session, group, address)
     known = before or to_builtins(SubscriptionGroupConfig(groupName=group))
     await put_group(session, address, {**known, "attributes": {}, **wanted})  # in a request, attributes are changes
+    if "attributes" in wanted:
+        wanted = {**wanted, "attributes": (await settings_at(session, group, address)).get("attributes", {})}
     return {key: (before.get(key), now) for key, now in wanted.items() if before.get(key) != now}
 
 
