@@ -12,6 +12,7 @@ import trimq
 from tests.client.test_with_broker import BACKENDS, Names, run, until
 from trimq import blocking
 from trimq.errors import BadRequest
+from trimq.standalone import BrokerThread
 
 
 @BACKENDS
@@ -261,3 +262,38 @@ def test_who_has_left_keeps_nothing_that_is_sent_afterwards(backend: str, namesr
                 await job.ack()
 
     run(backend, body)
+
+
+@pytest.mark.parametrize("deleted", ["topic", "group"])
+def test_a_worker_outlives_a_deletion(
+    deleted: str, broker: BrokerThread, fresh: Names, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def body() -> None:
+        topic, group = fresh("jobs"), fresh("workers")
+        held: list[bytes] = []
+        gone = anyio.Event()
+
+        async def handle(job: trimq.Received) -> None:
+            held.append(job.body)
+            await gone.wait()
+            if job.body == b"retry":
+                raise trimq.Retry(after=timedelta(seconds=30))
+            if job.body == b"dead":
+                raise trimq.DeadLetter("no good")
+
+        async with trimq.connect(broker.namesrv) as mq:
+            await mq.admin.create_topic(topic, queues=1)
+            for each in ("done", "done", "done", "retry", "dead"):
+                await mq.send(topic, each)
+            async with mq.pop(topic, group=group, start=trimq.Start.FIRST) as jobs, anyio.create_task_group() as tasks:
+                by_hand = await anext(jobs)
+                await tasks.start(jobs.run, handle)
+                await until(lambda: len(held) == 4)
+                jobs.stop()  # another pop would create the group again
+                await (mq.admin.delete_topic(topic) if deleted == "topic" else mq.admin.delete_group(group))
+                assert not await by_hand.ack()
+                gone.set()
+
+    run("trio", body)
+    assert "topic or consumer group was deleted" in caplog.text
+    assert "too late" not in caplog.text

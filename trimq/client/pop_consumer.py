@@ -55,12 +55,13 @@ from trimq.client.retries import Retries, after_last_attempt
 from trimq.client.routes import PERM_READ
 from trimq.client.timing import Backoff, EventLoop, open_background
 from trimq.client.wildcards import Match, Wildcards
-from trimq.errors import BadRequest, Disconnected, TrimqError
+from trimq.errors import BadRequest, BrokerError, Disconnected, TrimqError
 from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.pop import NORMAL, Handle
 from trimq.message.retry import Failure
 from trimq.wire.body.heartbeat import ConsumerData
+from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pop import COUNT_MAX
 from trimq.wire.pop import Popped
 
@@ -218,6 +219,8 @@ class Out:
             self._warn_late(self._id, self._attempt)
 
     def _warn_late(self, message_id: str, attempt: int) -> None:
+        if self._all.api.was_deleted(self.group, self._stored_in):
+            return
         log.warning(
             "message acknowledged too late, it comes again: raise invisible, or extend",
             extra={"topic": self.topic, "id": message_id, "group": self._all.group, "attempt": attempt},
@@ -259,8 +262,17 @@ class Out:
     async def put_aside(self, message: Received, cause: Failure) -> None:
         # At the replica group that delivered it: the route's owner of a logical queue may be out of date.
         popped_from = Queue(message.queue.topic, self.group, message.queue.id)
-        await self._all.retries.dead_letter(replace(message, queue=popped_from), cause)
-        await self.acknowledge(message)
+        try:
+            await self._all.retries.dead_letter(replace(message, queue=popped_from), cause)
+        except BrokerError as error:
+            if error.code != ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
+                raise
+            log.warning(
+                "message not dead-lettered, its consumer group was deleted",
+                extra={"topic": self.topic, "id": message.id, "group": self._all.group},
+            )
+        else:
+            await self.acknowledge(message)
 
     async def dead_letter_unseen(self, message: Received) -> None:
         """Its last attempt has timed out. Leaves `in_process`, which the caller has entered."""

@@ -527,6 +527,8 @@ class PopApi:
         self._group = consumer_group
         self._held_up: set[tuple[str, str]] = set()
         """(Replica group, topic) that give nothing more until something is acknowledged; said once."""
+        self._deleted: set[tuple[str, str]] = set()
+        """(Replica group, topic) whose last response said that the topic or the consumer group does not exist."""
 
     async def pop(
         self,
@@ -655,7 +657,7 @@ class PopApi:
     async def ack(self, group: str, topic: str, handle: Handle, deadline: float | None = None) -> bool:
         """The message is done; returns whether the handle still counted. Durable when this returns."""
         response = await self._instance.call(group, ack_request(self._group, topic, handle, group), deadline=deadline)
-        return self._counted(response, group)
+        return self._counted(response, group, topic)
 
     async def hide(
         self, group: str, topic: str, handle: Handle, invisible_ms: int, *, release: bool = False
@@ -663,10 +665,22 @@ class PopApi:
         """Invisible for so long from now on; returns the handle that counts from here, None when it was too late."""
         request = hide_request(self._group, topic, handle, invisible_ms, group, release=release)
         response = await self._instance.call(group, request)
-        return hidden(handle, response.ext) if self._counted(response, group) else None
+        return hidden(handle, response.ext) if self._counted(response, group, topic) else None
 
-    @staticmethod
-    def _counted(response: Command, group: str) -> bool:
+    def was_deleted(self, group: str, topic: str) -> bool:
+        """Whether the last handle did not count because its topic, or the consumer group, is gone."""
+        return (group, topic) in self._deleted
+
+    def _counted(self, response: Command, group: str, topic: str) -> bool:
+        if response.code in (ResponseCode.TOPIC_NOT_EXIST, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST):
+            if not self.was_deleted(group, topic):
+                self._deleted.add((group, topic))
+                log.warning(
+                    "messages not acknowledged, their topic or consumer group was deleted",
+                    extra={"consumer_group": self._group, "topic": topic, "group": group, "error": response.remark},
+                )
+            return False
+        self._deleted.discard((group, topic))
         if response.code == ResponseCode.SUCCESS:
             return True
         if response.code == ResponseCode.NO_MESSAGE:
