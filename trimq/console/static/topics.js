@@ -10,7 +10,7 @@ import { NAME_PATTERN, sendDialog } from './send.js';
 import { table } from './table.js';
 import { count, number, span, t } from './words.js';
 
-const TYPES = ['NORMAL', 'FIFO', 'DELAY', 'TRANSACTION', 'PRIORITY'];
+const TYPES = ['NORMAL', 'FIFO', 'DELAY', 'TRANSACTION', 'PRIORITY', 'LITE'];
 const permission = (perm) => ({ 6: t('read and write'), 4: t('read only'), 2: t('write only'), 0: t('closed') })[perm];
 
 function edit(name = '', was = {}) {
