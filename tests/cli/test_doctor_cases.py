@@ -126,6 +126,24 @@ async def test_brokers_of_two_versions_are_named(autojump_clock: object, monkeyp
         assert f"{VERSION}+abc: n0 (broker-a)" in found.seen
 
 
+async def test_a_pop_consumer_is_named_only_while_it_hangs(autojump_clock: object) -> None:
+    async with (
+        ward() as here,
+        here.client("popping", "10.0.7.3") as mq,
+        mq.pop("T", group="g", start=trimq.Start.FIRST, invisible=600) as consumer,
+    ):
+        await (await anext(consumer)).ack()
+        await trio.sleep(90)
+        assert await here.findings() == []
+        async with await anext(consumer):
+            assert await here.findings() == []
+            await trio.sleep(90)
+            (found,) = await here.findings()
+            assert found.what == "a consumer of g stands still"
+            assert "popping holds messages of 1 queues" in found.seen
+        assert await here.findings() == []
+
+
 async def test_a_consumer_that_hangs_is_named_with_its_queue_and_not_while_it_works(autojump_clock: object) -> None:
     async with ward() as here, here.client("hanging", "10.0.7.3") as mq, trio.open_nursery() as nursery:
         goes_on = trio.Event()

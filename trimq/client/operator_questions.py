@@ -73,6 +73,7 @@ class Questions:
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
         self._consumers: list[InspectedConsumer] = []
+        self._reports: list[tuple[str, Callable[[], ConsumerRunningInfo]]] = []
         instance.serve(RequestCode.RESET_CONSUMER_CLIENT_OFFSET, self._reset)
         instance.serve(RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT, self._positions)
         instance.serve(RequestCode.GET_CONSUMER_RUNNING_INFO, self._running_info)
@@ -82,6 +83,11 @@ class Questions:
         """Answer for a consumer; call what is returned to stop."""
         self._consumers.append(consumer)
         return lambda: self._consumers.remove(consumer)
+
+    def add_report(self, group: str, report: Callable[[], ConsumerRunningInfo]) -> Callable[[], None]:
+        """The same for a pop consumer: it has no offsets, and answers only 307."""
+        self._reports.append((group, report))
+        return lambda: self._reports.remove((group, report))
 
     def of(self, group: str) -> list[InspectedConsumer]:
         """This client's consumers in a group."""
@@ -111,6 +117,9 @@ class Questions:
         group = command.ext.get("consumerGroup", "")
         for consumer in self.of(group):
             return _respond(command, body=consumer._running_info().to_json())
+        for name, report in self._reports:
+            if name == group:
+                return _respond(command, body=report().to_json())
         return _respond(command, ResponseCode.SYSTEM_ERROR, f"no consumer of group {group} here")
 
     def _consume(self, addr: str, command: Command) -> Command | None:

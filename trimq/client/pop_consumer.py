@@ -26,7 +26,7 @@ a backlog and handlers are fast (`prefetch.py`); one that releases, and one that
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
@@ -45,6 +45,7 @@ from trimq.client.delivery import InProcess, Offered, check_concurrency, run_han
 from trimq.client.encoding import decode_record, tags_of
 from trimq.client.filter_conflicts import require_no_conflict
 from trimq.client.model import Filter, Queue, Received, Start
+from trimq.client.operator_questions import Questions
 from trimq.client.options import DEFAULT_ATTEMPTS, INVISIBLE_MAX_S, PopOptions
 from trimq.client.prefetch import Prefetch
 from trimq.client.push_consumer import describe
@@ -60,7 +61,8 @@ from trimq.logs import library_log
 from trimq.message.names import LOGICAL_GROUP
 from trimq.message.pop import NORMAL, Handle
 from trimq.message.retry import Failure
-from trimq.wire.body.heartbeat import ConsumerData
+from trimq.wire.body.heartbeat import MQ, ConsumerData
+from trimq.wire.body.running import ConsumerRunningInfo, ProcessQueueInfo
 from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pop import COUNT_MAX
 from trimq.wire.pop import Popped
@@ -92,6 +94,8 @@ class Outstanding:
         """(Topic, replica group) whose last message found no free handler."""
         self.loop = EventLoop()
         self.prefetch = Prefetch(options.invisible)
+        self.finished_at = -inf
+        """When a handler last ended, with any outcome."""
         self._withdrawn: list[Received] = []
         """Never handed out, because the consumer has stopped."""
         self._batchers: dict[str, AckBatcher] = {}
@@ -101,6 +105,18 @@ class Outstanding:
         if group not in self._batchers:
             self._batchers[group] = AckBatcher(self.instance, group, self.group)
         return self._batchers[group]
+
+    def queues(self) -> dict[MQ, ProcessQueueInfo]:
+        """The queues with messages in process. Time without any counts as progress: the consumer was only idle."""
+        held = self.in_process.held
+        if not held:
+            return {}
+        quiet_s = self.loop.now() - max(self.finished_at, min(out._arrived for out in held))
+        progress_ms = self.instance.clock.wall_ms() - round(quiet_s * 1000)
+        counts = Counter(MQ(brokerName=out.group, queueId=out.handle.queue, topic=out._stored_in) for out in held)
+        return {
+            mq: ProcessQueueInfo(cachedMsgCount=count, lastConsumeTimestamp=progress_ms) for mq, count in counts.items()
+        }
 
     async def keep_invisible(self) -> None:
         """Extend what is in process and soon visible again, until cancelled."""
@@ -198,7 +214,8 @@ class Out:
     async def acknowledge(self, message: Received) -> bool:
         if self.done:
             return True
-        self._all.prefetch.finished(self._arrived, self._all.loop.now())
+        self._all.finished_at = now = self._all.loop.now()
+        self._all.prefetch.finished(self._arrived, now)
         if (pipeline := self.pipeline) is not None:
             self.pipeline, self._queued = None, True
             self._id, self._attempt = message.id, message.attempt
@@ -253,6 +270,7 @@ class Out:
     async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
         if self.done:
             return
+        self._all.finished_at = self._all.loop.now()
         policy = await self._all.retries.policy(message)
         if policy.is_last(message.attempt):
             await self.put_aside(message, after_last_attempt(message, cause))
@@ -288,6 +306,7 @@ class Out:
 
     async def suspend(self, message: Received, after: timedelta) -> None:
         if not self.done:
+            self._all.finished_at = self._all.loop.now()
             await self._give_up(after.total_seconds(), release=True)
 
     async def prolong(self) -> None:
@@ -378,7 +397,8 @@ class PopConsumer:
         self._attempts_max = inf if options.max_attempts is DEFAULT_ATTEMPTS else options.max_attempts
         self._loop = self._outstanding.loop
         self._stopped = False
-        self._described = describe(options, options.topics, instance.clock.wall_ms())
+        self._since_ms = instance.clock.wall_ms()
+        self._described = describe(options, options.topics, self._since_ms)
 
     # For applications
 
@@ -468,6 +488,18 @@ class PopConsumer:
 
     def _heartbeat_data(self) -> ConsumerData:
         return self._described
+
+    def _running_info(self) -> ConsumerRunningInfo:
+        """What `trimq doctor` and `trimq group members` ask for."""
+        return ConsumerRunningInfo(
+            properties={
+                "PROP_CONSUME_TYPE": "CONSUME_POP",
+                "PROP_CONSUMEORDERLY": str(self._options.ordered).lower(),
+                "PROP_CONSUMER_START_TIMESTAMP": str(self._since_ms),
+            },
+            subscriptions=list(self._described.subscriptionDataSet),
+            queues=self._outstanding.queues(),
+        )
 
     def _ids_changed(self) -> None:
         """Who else is there does not matter: messages are shared, not queues."""
@@ -681,6 +713,7 @@ async def open_pop_consumer(
             await consumer._discover()
             instance.add_consumer(consumer)
             stop_watching = instance.routes.watch(consumer._route_changed)
+            stop_responding = instance.feature(Questions).add_report(options.group, consumer._running_info)
             try:
                 if options.strict_filter:
                     require_no_conflict(options.group, await instance.beat())
@@ -696,5 +729,6 @@ async def open_pop_consumer(
                 await consumer._leave()
                 instance.remove_consumer(consumer)
                 stop_watching()
+                stop_responding()
         finally:
             consumer._forget_topics()

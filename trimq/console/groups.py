@@ -81,6 +81,8 @@ class GroupPages:
             row: Row = {"id": member.client_id, "address": member.address, "language": member.language}
             with suppress(TrimqError), trio.move_on_after(MEMBER_S):  # not every client reports on itself
                 report = await admin.running_info(name, member.client_id)
+                if report.pops:
+                    return row
                 assigned.update({Queue(it.topic, it.brokerName, it.queueId): member.client_id for it in report.queues})
                 row["queues"] = sum(assigned.get(each.queue) == member.client_id for each in lag.queues)
                 row["failed"] = sum(each.consumeFailedMsgs for each in report.statuses.values())

@@ -150,7 +150,7 @@ def _member(member: str, info: ConsumerRunningInfo | TrimqError) -> dict[str, ob
                 "topic": mq.topic,
                 "broker": mq.brokerName,
                 "queue": mq.queueId,
-                "committed": queue.commitOffset,
+                "committed": None if info.pops else queue.commitOffset,
                 "held": queue.cachedMsgCount,
                 "pulled": utc(queue.lastPullTimestamp),
                 "consumed": utc(queue.lastConsumeTimestamp),
@@ -170,8 +170,8 @@ def _show_status(member: str, info: ConsumerRunningInfo | TrimqError, each_queue
         echo(f"{member}: {info}", "")
         return
     held = sum(queue.cachedMsgCount for queue in info.queues.values())
-    echo(f"{member} has {len(info.queues)} queues and holds {held} messages")
-    if each_queue:
+    echo(f"{member} {'pops' if info.pops else f'has {len(info.queues)} queues'} and holds {held} messages")
+    if each_queue and not info.pops:
         rows = [
             [mq.topic, mq.brokerName, mq.queueId, q.commitOffset, q.cachedMsgCount, utc(q.lastConsumeTimestamp)]
             for mq, q in sorted(

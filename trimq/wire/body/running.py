@@ -155,6 +155,11 @@ class ConsumerRunningInfo(msgspec.Struct, frozen=True, kw_only=True):
     statuses: Mapping[str, ConsumeStatus] = {}
     stacks: str = ""
 
+    @property
+    def pops(self) -> bool:
+        """A pop consumer owns no queues and commits no offsets: `queues` has only the messages that it holds."""
+        return self.properties.get("PROP_CONSUME_TYPE") == "CONSUME_POP"
+
     @classmethod
     def from_json(cls, data: bytes | memoryview) -> Self:
         """Raises `ProtocolError`."""
