@@ -118,7 +118,7 @@ CASES: dict[tuple[str, str], Case] = {
     ("_writable", "topic"): Case("read only", perm=4),
     ("_writable", "disk"): Case("nearly full", disk_full=True),
     ("_target", "reserved"): Case("the system", topic="SCHEDULE_TOPIC_XXXX"),
-    ("_target", "name"): Case("bad topic name", topic="a b", otherwise={"schedule": "no topic"}),
+    ("_target", "name"): Case("bad topic name", topic="a b", otherwise={"schedule": "no topic", "grpc": "contains"}),
     ("_size", "body"): Case(
         "maxMessageSize", body=bytes(2000), config={"max_message_bytes": 1024}, otherwise={"schedule": "at most"}
     ),
