@@ -280,6 +280,7 @@ class MessageStore:
         self.log = commit_log
         self.machine = machine
         self.queues = QueueIndex(fs)
+        self.queues.repair = self._repair_as_os_error
         self.keys = KeyIndex(fs)
         self.tier = fs if isinstance(fs, TieredFiles) else None
         if self.tier is not None:
@@ -386,11 +387,7 @@ class MessageStore:
         if self._forgotten_below < self.log.first_index:
             with suppress(TierError):  # this reader may not need the tier
                 await self.forget_removed()
-        try:
-            found = await self._pulls.get_from_disk(key, offset, max_count, max_bytes, wanted, test)
-        except (IndexDamaged, TierDamaged) as error:
-            await self._repair_as_os_error(error)
-            found = await self._pulls.get_from_disk(key, offset, max_count, max_bytes, wanted, test)
+        found = await self._pulls.get_from_disk(key, offset, max_count, max_bytes, wanted, test)
         self.longest_read_ms = max(self.longest_read_ms, self.clock.wall_ms() - begun)
         return found
 

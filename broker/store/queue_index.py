@@ -24,7 +24,7 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate
@@ -33,7 +33,7 @@ from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from broker.store.errors import StoreBroken, StoreError, StoreRefused
+from broker.store.errors import StoreBroken, StoreError, StoreRefused, TierDamaged
 from broker.store.fs import FileSystem, offload, pack_column, read_whole, unpack_column, write_whole
 from broker.store.index_merge import MERGE_FILES, find_mergeable
 
@@ -325,6 +325,8 @@ class QueueIndex:
 
     def __init__(self, fs: FileSystem) -> None:
         self._fs = fs
+        self.repair: Callable[[IndexDamaged | TierDamaged], Awaitable[None]] | None = None
+        """Rebuilds the damaged file that a read has met, or raises `OSError`. The read is then tried once more."""
         self._queues: dict[int, _Queue] = {}
         self._segments: list[IndexSegment] = []
         self._sealed_to = 0
@@ -402,10 +404,16 @@ class QueueIndex:
         return words
 
     async def _sealed_units(self, key: int, offset: int, count: int) -> array[int]:
+        repair = self.repair
         while offset >= self.first_unit(key):
             segment, row = self._find_sealed(key, offset)
             try:
                 return await segment.read(row, offset, count)
+            except (IndexDamaged, TierDamaged) as error:
+                if repair is None:
+                    raise
+                await repair(error)
+                repair = None
             except FileNotFoundError:
                 if segment in self._segments:
                     raise  # else it was merged or removed while we were reaching for it

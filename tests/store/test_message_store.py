@@ -424,6 +424,20 @@ async def test_index_rot_at_run_time_is_mended_under_the_reader() -> None:
 
 
 @pytest.mark.trio
+async def test_a_reader_of_index_units_has_a_damaged_file_rebuilt() -> None:
+    """As the timers read them, without a pull."""
+    fs = memory()
+    async with open_store(fs) as writer:
+        await some(writer)
+        index = writer.store.queues
+        expected = {key: await index.units(key, 0, 100) for key in list(index.keys())}
+    async with open_store(fs, writer=writer) as writer:
+        for path in [path for path in fs.paths() if path.startswith("queues/")]:
+            fs.flip(path, len(fs.content(path)) - 30)
+        assert {key: await writer.store.queues.units(key, 0, 100) for key in expected} == expected
+
+
+@pytest.mark.trio
 async def test_without_a_snapshot_a_shortened_log_is_lost_and_says_so() -> None:
     fs = memory()
     async with open_store(fs) as writer:
