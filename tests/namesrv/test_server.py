@@ -79,7 +79,7 @@ async def test_bad_bytes_and_unknown_codes_cost_only_their_sender() -> None:
         await good.invoke(addr, register_command())
         host, port = addr.split(":")
         for garbage, declared in (
-            (b"\x16\x03\x01\x00", b""),
+            (b"SSH-2.0-client\r\n", b""),
             (b"GET / HTTP/1.1\r\n\r\n", b"HTTP/1.1 40"),
             (bytes(8), b""),
             (b"\x00\x00\x00\x08\x00\x00\x00\x04[[[[", b""),

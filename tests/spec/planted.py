@@ -77,13 +77,14 @@ def copies_are_replayed() -> Any:
 @planted(seed=70)
 def catalog_stays_local() -> Any:
     """Consumer groups and subscriptions reach no other replica group."""
-    return replaced(
-        Catalog,
-        "entries",
-        lambda entries: (
-            lambda *args: [each for each in entries(*args) if each.kind not in (CONSUMER_GROUP, SUBSCRIPTION)]
-        ),
-    )
+
+    def without_groups(entries: Any) -> Any:
+        async def listed(*args: Any) -> Any:
+            return [each for each in await entries(*args) if each.kind not in (CONSUMER_GROUP, SUBSCRIPTION)]
+
+        return listed
+
+    return replaced(Catalog, "entries", without_groups)
 
 
 @planted(seed=2)

@@ -493,7 +493,8 @@ class Received:
 
         A pop consumer's acknowledgement is durable when this returns True; False says that it came too late and the
         message comes again. Of one that was acknowledged before, a leader newer than its pop says False as well: it
-        cannot tell the two apart. Raises `TrimqError` when the outcome is not known.
+        cannot tell the two apart. So does one that has deleted the topic or the consumer group. Raises `TrimqError`
+        when the outcome is not known.
         """
         return self._portal.call(self._inner.ack, timeout)
 

@@ -67,8 +67,13 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
     detail: str = ""
     """What is wrong with it, and what to do; it alone knows."""
     dispatched: I64 = 0
+    durable: I64 = 0
+    """Log index that is synced; `first` is the oldest that it keeps. It alone knows, likewise `inSync`, `visible`."""
+    first: I64 = 0
     gave: I64 = 0
     """Messages that consumers got from it, and that it `took`, since it started; it alone knows."""
+    inSync: list[str] = []
+    """Master-slave: the replicas that the master counts."""
     last: I64 = 0
     lastPosition: I64 = 0
     """Where the log ends, in bytes: what a lag is measured in."""
@@ -93,6 +98,8 @@ class ReplicaStatus(Body, frozen=True, kw_only=True):
     """Which store it is: drawn when the store was empty."""
     version: str = ""
     """Its release and commit; empty before 0.3, and in another replica's response."""
+    visible: I64 = 0
+    """Log position up to which consumers can read."""
 
 
 class GroupStatus(Body, frozen=True, kw_only=True):
