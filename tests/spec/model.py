@@ -347,6 +347,8 @@ class Model:
         sub.reset_at = self.now()
         if sub.online:  # the member is told by the broker's request and by its next pull, and may obey both
             sub.tolerate(sub.owed, self.now() + 1)
+            if sub.mode in PUSH:  # so it may also repeat what is sent between the two
+                sub.repeats_until = max(sub.repeats_until, self.now() + 1)
 
     def _start(self, sub: Subscription, topic: Topic, start: str) -> None:
         for message in topic.messages:
