@@ -46,7 +46,7 @@ def main(
         click.echo(comparing.table(list(brokers), side_by_side(brokers, loads, rounds=rounds, seconds=seconds)))
         return
     if at_scale:
-        click.echo(_measure_scale())
+        click.echo(_measure_scale(_facts()))
         return
     if not (everything or row or peer):
         raise click.UsageError("give --all, --row, --peer, --scale or --compare")
@@ -62,12 +62,12 @@ def main(
     click.echo(method + table(goals, results))
     if everything and len(goals) == len(GOALS):
         publish(_PAGE, method + table(goals, results, verdicts=False))
-        click.echo(text := _measure_scale())
+        click.echo(text := _measure_scale(facts))
         publish(_PAGE, text, "scale")
 
 
-def _measure_scale() -> str:
-    facts, rows = _facts(), []
+def _measure_scale(facts: str) -> str:
+    rows = []
     for name, result in scale.measure():
         print(f"  {name}: {result}", file=sys.stderr)
         rows.append((name, result))
