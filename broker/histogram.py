@@ -88,7 +88,7 @@ class Timings:
 
 @dataclass(frozen=True, slots=True)
 class Latencies:
-    """What the features of one replica measure."""
+    """The latency histograms of one replica's features."""
 
     transactions: Histogram = field(default_factory=lambda: Histogram(TRANSACTION_MS))
     """Milliseconds from a half message to its commit or rollback."""

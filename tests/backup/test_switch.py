@@ -1,4 +1,4 @@
-"""What a mirror does around the switch: accounts, and retries that the source delivers late."""
+"""A mirror's work around the switch: accounts, and retries that the source delivers late."""
 
 from __future__ import annotations
 

@@ -42,7 +42,7 @@ __all__ = ["AccountAdmin"]
 log = logging.getLogger(__name__)
 
 LOOK = Policy("Cluster:*", ("Get",))
-"""What `trimq account create --look` grants."""
+"""The rights that `trimq account create --look` grants."""
 FIRST_AGAIN_S = 1.0
 IN_USE_S = 3_600.0
 """An older secret that was seen within this time is not taken away without being asked for."""
