@@ -1,12 +1,12 @@
-"""trimq: a message broker that speaks RocketMQ's wire protocol; this package is what applications import.
+"""trimq, a message broker that speaks RocketMQ's wire protocol. This package is its client library.
 
     import trimq
 
     async with trimq.connect() as mq:
         await mq.send("orders", {"id": 42}, tag="paid")
 
-Names are loaded when they are first used, so `import trimq` costs next to nothing. Programs without an event loop use
-`trimq.blocking`, which has the same names.
+Start with `connect` and `Client`. Programs without an event loop use `trimq.blocking`, which has the same names. Names
+are imported on first use, so `import trimq` is fast.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A service as a set of handlers, each declared with its topic.
+"""A framework for services that consist of message handlers.
 
     from trimq.app import App
 
@@ -9,10 +9,6 @@
         ...
 
 Run it with `trimq run module:app`, with `app.run()`, or inside a web application: `FastAPI(lifespan=app.lifespan)`.
-
-A parameter's annotation selects what it receives: the `Received` message, or its body as `bytes`, `str`, or any type
-that `Received.json` can decode. A body that fails validation becomes a dead letter. The return value is sent `to` a
-topic before the message is acknowledged. A plain function runs in a thread.
 """
 
 from __future__ import annotations
@@ -59,7 +55,7 @@ if TYPE_CHECKING:
 __all__ = ["App", "CallNext", "HandlerOptions", "Middleware"]
 
 CallNext: TypeAlias = Callable[[Received], Awaitable[object]]
-"""Runs the remaining middleware and the handler, and returns the handler's result."""
+"""A function that runs the remaining middleware and the handler, and returns the handler's result."""
 Middleware: TypeAlias = Callable[[Received, CallNext], Awaitable[object]]
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -70,11 +66,11 @@ STOP_POLL_S = 0.1
 
 _Calls: TypeAlias = list[Coroutine[Any, Any, object]]
 _thread_calls: ContextVar[_Calls | None] = ContextVar("thread_calls", default=None)
-"""In the thread of a plain handler: the coroutines that it got from `app.mq`."""
+"""In the thread of a plain handler, the coroutines that it has created through `app.mq`."""
 
 
 class HandlerOptions(TypedDict, total=False):
-    """The options of `Client.subscribe` and `Client.pop`, as `App.on` takes them."""
+    """The options of `Client.subscribe` and `Client.pop` that `App.on` accepts."""
 
     filter: Filter
     ordered: bool
@@ -100,7 +96,7 @@ class _Handler:
 
 @dataclass(frozen=True, slots=True)
 class _Group:
-    """A consumer group has one consumer for all its topics, because retries return to the group."""
+    """The handlers of one consumer group. They share a consumer, because retries are delivered to the whole group."""
 
     concurrency: int
     pop: bool
@@ -110,9 +106,14 @@ class _Group:
 
 
 class App:
-    """See the module docstring. Arguments as `trimq.connect`.
+    """A service that consists of message handlers, which are registered with `on`.
 
-    `shutdown_timeout`: the seconds that running handlers get to finish when the application stops.
+    Run it with `trimq run module:app`, `run`, `open` or `lifespan`.
+
+    Args:
+        namesrv: The name server addresses, as for `trimq.connect`.
+        shutdown_timeout: The number of seconds that running handlers get to finish when the application stops.
+        connection: The other arguments of `trimq.connect`.
     """
 
     def __init__(
@@ -123,7 +124,7 @@ class App:
         **connection: Unpack[ConnectOptions],
     ) -> None:
         if not shutdown_timeout >= 0:
-            raise BadRequest(f"shutdown_timeout={shutdown_timeout}: it must be 0 or more seconds")
+            raise BadRequest(f"shutdown_timeout must be 0 or more seconds, got {shutdown_timeout}")
         self.namesrv = namesrv
         self._connection = connection
         self._shutdown_timeout = shutdown_timeout
@@ -136,13 +137,13 @@ class App:
 
     @property
     def mq(self) -> Client:
-        """The client, while the application runs."""
+        """The application's client. Raises `RuntimeError` if the application is not running."""
         client, calls = self._running_client(), _thread_calls.get()
         return client if calls is None else cast(Client, _RecordingClient(client, calls))
 
     @property
     def blocking(self) -> blocking.Client:
-        """The same client for threads, such as those of plain `def` handlers and views."""
+        """The same client with a blocking API, for threads such as those of plain `def` handlers and web views."""
         from trimq.blocking.client import Client as BlockingClient
         from trimq.blocking.portal import Portal
 
@@ -152,7 +153,9 @@ class App:
 
     def _running_client(self) -> Client:
         if self._client is None:
-            raise RuntimeError("the application does not run: use app.mq in handlers, or in `async with app.open()`")
+            raise RuntimeError(
+                "the application is not running: use app.mq in a handler, or inside `async with app.open()`"
+            )
         return self._client
 
     # Declarations
@@ -168,14 +171,25 @@ class App:
         retry: RetryPolicy | None = None,
         **options: Unpack[HandlerOptions],
     ) -> Callable[[F], F]:
-        """Call the function for each message of `topic`, up to `concurrency` at a time.
+        """Return a decorator that registers a function as the handler for a topic.
 
-        `to`: the topic for its results. `pop`: share messages (`Client.pop`) instead of queues. `retry`: the group's
-        retry policy, which is stored on the brokers at startup. Other options as `Client.subscribe` or `Client.pop`.
-        Handlers of one group share `concurrency`, and may differ only in topic, `filter` and `to`.
+        Each parameter's annotation selects what it receives: the `Received` message, or its body as `bytes`, `str`, or
+        any type that `Received.json` can decode. A body that fails validation becomes a dead letter. A plain function
+        runs in a worker thread.
+
+        The handlers of one group share `concurrency`, and may differ only in `topic`, `filter` and `to`.
+
+        Args:
+            topic: The topic, or a pattern with `*`.
+            group: The consumer group.
+            to: The topic to which the handler's result is sent, unless it is None, before the message is acknowledged.
+            concurrency: The maximum number of handlers that run at once.
+            pop: Share individual messages (`Client.pop`) instead of queues (`Client.subscribe`).
+            retry: The group's retry policy, which is stored on the brokers at startup.
+            options: The other options of `Client.subscribe` or `Client.pop`.
         """
         shared: dict[str, Any] = {**options}
-        (PopOptions if pop else PushOptions)(topic, group=group, **shared)  # so that errors point to this declaration
+        (PopOptions if pop else PushOptions)(topic, group=group, **shared)  # validate now, to fail at the declaration
         check_concurrency(concurrency)
         if to is not None:
             check_topic(to)
@@ -188,20 +202,30 @@ class App:
             requested = _Group(concurrency, pop, retry, shared)
             known = self._groups.setdefault(group, requested)
             if topic in known.handlers or known != requested:
-                clash = f"for {topic!r}" if topic in known.handlers else "with other options"
-                raise BadRequest(f"the group {group!r} has a handler {clash}", advice="give each a group of its own")
+                clash = f"for {topic!r}" if topic in known.handlers else "with different options"
+                raise BadRequest(
+                    f"consumer group {group!r} already has a handler {clash}",
+                    advice="use a separate group for each handler",
+                )
             known.handlers[topic] = _Handler(function, wanted, to)
             return function
 
         return decorate
 
     def middleware(self, function: M) -> M:
-        """Wrap every handler in `async def function(message, call_next)`. The first one declared is the outermost."""
+        """Register `async def function(message, call_next)` as middleware, which wraps every handler.
+
+        The middleware that is registered first is the outermost. Use this method as a decorator.
+        """
         self._middleware.append(function)
         return function
 
     def resource(self, function: R) -> R:
-        """Run an async generator up to its `yield` before the first handler, and the rest after the last."""
+        """Register an async generator that sets up a resource, yields once, and tears it down.
+
+        Setup runs before the first handler starts, and teardown after the last one ends. Use this method as a
+        decorator.
+        """
         if not inspect.isasyncgenfunction(cast(object, function)):
             raise BadRequest("a resource must be an `async def` function with one `yield`")
         self._resources.append(asynccontextmanager(function))
@@ -210,7 +234,10 @@ class App:
     # Running
 
     def open(self, namesrv: str | Sequence[str] | None = None) -> AbstractAsyncContextManager[Self]:
-        """Handle messages while the block runs. `namesrv` replaces the application's address."""
+        """Return an async context manager that handles messages while its block runs.
+
+        `namesrv` overrides the application's name server address.
+        """
         return self._open(namesrv, {name: group.retry for name, group in self._groups.items() if group.retry})
 
     @asynccontextmanager
@@ -237,7 +264,7 @@ class App:
 
     @asynccontextmanager
     async def _handling(self, dispatchers: Mapping[str, CallNext]) -> AsyncIterator[None]:
-        """Run the handlers; at the end, wait for those in progress and then cancel them."""
+        """Run the handlers. On exit, give running ones `shutdown_timeout` to finish, then cancel them."""
         idle = [anyio.Event() for _ in self._consumers]
 
         async def run(consumer: PopConsumer | PushConsumer, done: anyio.Event) -> None:
@@ -260,12 +287,12 @@ class App:
 
     @asynccontextmanager
     async def lifespan(self, _: object = None) -> AsyncIterator[None]:
-        """`open`, in the form that FastAPI, Starlette and Litestar take."""
+        """Like `open`, but in the form of a lifespan handler for FastAPI, Starlette and Litestar."""
         async with self.open():
             yield
 
     def run(self, *, backend: str = "trio") -> None:
-        """Serve until Ctrl-C or SIGTERM. Pass `backend="asyncio"` for handlers that need it."""
+        """Handle messages until Ctrl-C or SIGTERM. Pass `backend="asyncio"` if the handlers need asyncio."""
         self._run(backend, threading.Event(), lambda: None)
 
     def _run(self, backend: str, stop: threading.Event, started: Callable[[], None]) -> None:
@@ -284,7 +311,7 @@ class App:
                 await anyio.sleep(STOP_POLL_S)
 
     def _dispatcher(self, group: _Group) -> CallNext:
-        """The one handler of a consumer group: it calls the function for the message's topic."""
+        """Return the consumer group's handler, which dispatches each message to the function for its topic."""
         readers = {topic: _readers(handler.function) for topic, handler in group.handlers.items()}
         threads = anyio.CapacityLimiter(group.concurrency)
         under_trio = sniffio.current_async_library() == "trio"
@@ -321,7 +348,7 @@ class App:
 
 @asynccontextmanager
 async def _open_portal() -> AsyncIterator[anyio.from_thread.BlockingPortal]:
-    """A portal in a task of its own, because its block would wrap the application's errors in a group."""
+    """Run a portal in a separate task, because its block would wrap the application's errors in an exception group."""
 
     async def serve(task_status: anyio.abc.TaskStatus[anyio.from_thread.BlockingPortal]) -> None:
         async with anyio.from_thread.BlockingPortal() as portal:
@@ -332,7 +359,7 @@ async def _open_portal() -> AsyncIterator[anyio.from_thread.BlockingPortal]:
         yield await tasks.start(serve)
 
 
-# A coroutine that nobody awaits does nothing. Python only warns, and the message would be acknowledged.
+# A coroutine that is never awaited does nothing. Python only warns about it, and the message would be acknowledged.
 
 
 async def _call_middleware(middleware: Middleware, call_next: CallNext, message: Received) -> object:
@@ -354,7 +381,7 @@ async def _call_in_thread(handler: Callable[[], object], threads: anyio.Capacity
 
 
 class _RecordingClient:
-    """`app.mq` in a handler's thread, where it is correct only with `anyio.from_thread.run`."""
+    """A proxy for `app.mq` in a handler's thread, where calls only work through `anyio.from_thread.run`."""
 
     def __init__(self, client: Client, calls: _Calls) -> None:
         self._client = client
@@ -381,19 +408,19 @@ def _require_awaited(calls: _Calls, mistake: str) -> None:
 
 
 def _declared_topic(group: _Group, message: Received) -> str:
-    """The name or pattern under which the message's handler was declared."""
+    """Return the topic name or pattern with which the message's handler was registered."""
     if message.topic in group.handlers:
         return message.topic
     for pattern in group.handlers:
         if fnmatchcase(message.topic, pattern):
             return pattern
     # A retry left by an earlier version of the application.
-    raise LookupError(f"the group has no handler for the topic {message.topic!r}")
+    raise LookupError(f"the consumer group has no handler for topic {message.topic!r}")
 
 
 async def _declare_policy(client: Client, group: str, policy: RetryPolicy) -> None:
-    """Write it only if it differs, since that needs an administrator's rights."""
-    with suppress(NoRoute, BadRequest):  # a new group, or copies that differ
+    """Store the retry policy, but only if it differs, since writing it needs admin rights."""
+    with suppress(NoRoute, BadRequest):  # the group is new, or its replica groups disagree
         if await client.admin.retry_policy(group) == policy:
             return
     await client.admin.set_retry_policy(group, policy)
@@ -401,7 +428,7 @@ async def _declare_policy(client: Client, group: str, policy: RetryPolicy) -> No
 
 @contextmanager
 def _stopping_at_signals(stop: threading.Event) -> Iterator[None]:
-    """The first Ctrl-C or SIGTERM sets `stop`; a second one ends the process at once."""
+    """Set `stop` on the first Ctrl-C or SIGTERM. A second signal ends the process immediately."""
     numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
 
     def first(*_: object) -> None:
@@ -419,7 +446,7 @@ def _stopping_at_signals(stop: threading.Event) -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class _Readers:
-    """The functions that make a handler's arguments from a message."""
+    """The functions that build a handler's arguments from a message."""
 
     positional: list[Callable[[Received], object]]
     named: dict[str, Callable[[Received], object]]
@@ -443,7 +470,7 @@ def _readers(function: Callable[..., object]) -> _Readers:
     return found
 
 
-def _reader(wanted: Any) -> Callable[[Received], object]:  # Any: whatever stands for a type in an annotation
+def _reader(wanted: Any) -> Callable[[Received], object]:  # Any: any type annotation
     plain = wanted.__origin__ if hasattr(wanted, "__metadata__") else wanted
     if plain in (Received, Any):
         return lambda message: message

@@ -1,16 +1,15 @@
-"""Benchmarks of a running cluster through trimq's own client: throughput, latency and catch-up, for `trimq bench`.
+"""Throughput, latency and catch-up benchmarks of a running cluster, through trimq's client, for `trimq bench`.
 
-**Producing** (`measure`, `run`): messages a second and latency, for one body size and one way of sending. This is a
-closed loop: `window` sends are in flight at any time, and each waits for its acknowledgement. The latency of a message
-is the time from the call to its receipt. With batches one call carries `batch` messages, and all of them share its
-latency. The first tenth of the time is warm-up and is not counted.
+**Producing** (`measure`, `run`): throughput and send latency for one body size and one way of sending. This is a closed
+loop: `window` sends are in flight at any time, and each waits for its acknowledgement. A message's latency is the time
+from the call to its receipt, and all messages of a batch share the latency of its call. The first tenth of the time is
+warm-up and is not counted.
 
-**Delivery** (`latency`): the time from send to hand-over, at a fixed rate. This is an open loop: a message begins when
-it is due, whatever became of those before it, and its latency counts from when it was due. A stall of the broker then
-shows in every message that was due during it, instead of in the one that happened to be on its way ("coordinated
-omission").
+**Delivery** (`latency`): end-to-end latency at a fixed rate. This is an open loop: each message is sent on schedule,
+regardless of earlier ones, and its latency counts from its scheduled time. This avoids coordinated omission: a broker
+stall shows in every message that was due during it, not only in the one that was in flight.
 
-**Catching up** (`catch_up`): how fast a consumer group reads messages that are already stored.
+**Catching up** (`catch_up`): how fast a consumer group reads a backlog.
 """
 
 from __future__ import annotations
@@ -54,14 +53,14 @@ _CLEAN_UP_S = 20.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Workload:
-    """One row of the table."""
+    """One way of sending, which is one row of the results table."""
 
     name: str
     body_bytes: int
     window: int
-    """Sends in flight."""
+    """The number of sends in flight."""
     batch: int = 1
-    """Messages per send."""
+    """The number of messages per send."""
 
 
 STANDARD: tuple[Workload, ...] = tuple(
@@ -78,7 +77,7 @@ STANDARD: tuple[Workload, ...] = tuple(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Figures:
-    """What a workload reached."""
+    """The throughput and latency of one workload."""
 
     workload: Workload
     messages: int
@@ -92,7 +91,7 @@ class Figures:
 
     @property
     def mb_per_second(self) -> float:
-        """Body bytes, in units of 10^6."""
+        """The throughput of message bodies, in units of 10^6 bytes per second."""
         return self.per_second * self.workload.body_bytes / 1e6
 
 
@@ -100,9 +99,9 @@ class Figures:
 async def temporary(
     namesrv: str, topics: Sequence[str], groups: Sequence[str], warn: Callable[[str], None]
 ) -> AsyncIterator[None]:
-    """When the block ends, even by cancellation, delete those of these topics and consumer groups that it created.
+    """Delete those of these topics and consumer groups that the block creates, when it exits or is cancelled.
 
-    `warn` gets a message for each that could not be deleted.
+    `warn` is called with a message for each that could not be deleted.
     """
     async with open_admin(namesrv) as admin:
         old_topics, old_groups = await _names(admin)
@@ -116,18 +115,18 @@ async def temporary(
             reason = await _delete(namesrv, left) if left else ""
         for noun, name in left:
             why = "timed out" if scope.cancelled_caught else reason
-            warn(f"{noun} {name} may be left behind ({why}): delete it with trimq {noun} delete {name}")
+            warn(f"{noun} {name} may not have been deleted ({why}): delete it with trimq {noun} delete {name}")
 
 
 async def _names(admin: Admin) -> tuple[set[str], set[str]]:
-    """The topics and consumer groups of the replica groups that are up."""
+    """Return the topics and consumer groups of the replica groups that are up."""
     async with admin.session.partial_results():
         topics, groups = await admin.list_topics(system=True), await admin.list_groups(system=True)
     return {each.name for each in topics}, {each.name for each in groups}
 
 
 async def _delete(namesrv: str, left: list[tuple[str, str]]) -> str:
-    """Delete what exists of these, and remove them from the list. Returns the error that stopped it, if any."""
+    """Delete the listed topics and groups, removing each from the list. Return the error text if one fails."""
     reason = ""
     try:
         async with open_admin(namesrv) as admin:
@@ -145,7 +144,7 @@ async def _delete(namesrv: str, left: list[tuple[str, str]]) -> str:
 
 
 async def measure(client: Client, queues: Sequence[Queue], workload: Workload, seconds: float) -> Figures:
-    """Run one workload for `seconds`. Errors of the client end the run."""
+    """Run one workload for `seconds`. A client error ends the run."""
     body = bytes(workload.body_bytes)
     latencies: list[float] = []
     begin = trio.current_time()
@@ -179,14 +178,14 @@ async def measure(client: Client, queues: Sequence[Queue], workload: Workload, s
 
 
 def _at(ordered: Sequence[float], share: float) -> float:
-    """A percentile of ascending seconds, in milliseconds; NaN when nothing was measured."""
+    """Return a percentile of sorted durations in seconds, as milliseconds, or NaN if there are none."""
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))] * 1000 if ordered else float("nan")
 
 
 async def run(
     namesrv: str, topic: str, queues: int, seconds: float, workloads: Sequence[Workload] = STANDARD
 ) -> list[Figures]:
-    """Create `topic` with `queues` queues in every replica group and run the workloads on it, one after the other."""
+    """Create `topic` with `queues` queues in every replica group, and run the workloads on it in turn."""
     found: list[Figures] = []
     async with trimq.connect(namesrv) as client:
         await client.admin.create_topic(topic, queues=queues)
@@ -199,12 +198,12 @@ async def run(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Latency:
-    """From when a message was due to when the consumer had it, in milliseconds."""
+    """End-to-end latency in milliseconds, from a message's scheduled send time until the consumer received it."""
 
     rate: float
     messages: int
     missing: int
-    """Acknowledged, but not handed over in time."""
+    """The number of messages that were acknowledged but not delivered in time."""
     p50_ms: float
     p99_ms: float
     p999_ms: float
@@ -213,12 +212,12 @@ class Latency:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rate:
-    """How fast a consumer group read a topic from its beginning."""
+    """The rate at which a consumer group read a topic from its start."""
 
     consumers: int
     messages: int
     seconds: float
-    """From the first message to the last."""
+    """The time from the first message to the last."""
 
     @property
     def per_second(self) -> float:
@@ -261,7 +260,7 @@ async def latency(namesrv: str, topic: str, *, rate: float, seconds: float, body
 
             nursery.start_soon(consume)
             await one(0.0)
-            await trio.sleep(1)  # the member has its queues by then
+            await trio.sleep(1)  # wait for the consumer's queue assignment
             begin = trio.current_time()
             count_from = begin + seconds * 0.2
             async with trio.open_nursery() as sends:

@@ -1,10 +1,10 @@
-"""Interfaces to the outside world: clock, network, streams.
+"""Interfaces to the outside world: clock, network and streams.
 
-No part of trimq reads the wall clock, opens a socket or draws a random number by itself. Servers and clients receive
-these protocols, so the simulator can own time and network, and a test needs neither sockets nor sleeping. The real
-adapters live in `trimq.remoting.system`; `raft` declares the same shapes for itself (structural typing).
+No part of trimq reads the wall clock, opens a socket or draws a random number directly. Servers and clients are passed
+these protocols, so the simulator can control time and the network, and tests need neither sockets nor sleeps. The real
+implementations are in `trimq.remoting.system`. `raft` declares structurally identical protocols of its own.
 
-Waiting is not here: drivers wait with Trio's (or AnyIO's) own clock and cancel scopes, which a test clock drives.
+There is no interface for waiting. Code uses Trio's (or AnyIO's) clock and cancel scopes, which a test clock can drive.
 """
 
 from __future__ import annotations
@@ -19,77 +19,78 @@ __all__ = ["BROKEN", "Addressed", "Clock", "Network", "Prompt", "Stream", "Strea
 
 
 class Clock(Protocol):
-    """Wall time. It is data (timestamps in records), never proof of order: it may jump both ways."""
+    """The wall clock. It provides timestamps but no ordering, because it can jump in either direction."""
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970-01-01 UTC."""
+        """Return the milliseconds since 1970-01-01 UTC."""
         ...
 
 
 class Stream(Protocol):
-    """A byte stream in both directions: a TCP socket, TLS, WebSocket, or a simulated link.
+    """A bidirectional byte stream: a TCP socket, TLS, WebSocket, or a simulated link.
 
-    One task may receive while another one sends; two tasks must not send at the same time. A broken link raises
+    One task may receive while another sends, but two tasks must not send at the same time. A broken connection raises
     one of `BROKEN`.
     """
 
     async def receive_some(self, max_bytes: int) -> bytes:
-        """Return at least one byte and at most `max_bytes`; `b""` at the end of the stream."""
+        """Return between 1 and `max_bytes` bytes, or `b""` at the end of the stream."""
         ...
 
     async def send_all(self, data: bytes) -> None:
-        """Send everything. After a cancelled or failed call it is unknown how much went out: close the stream."""
+        """Send all of `data`. If the call fails or is cancelled, an unknown part was sent, so close the stream."""
         ...
 
     async def aclose(self) -> None:
-        """Close at once, also under cancellation. Closing twice is harmless."""
+        """Close the stream immediately, even if cancelled. This is idempotent."""
         ...
 
 
 @runtime_checkable
 class Prompt(Protocol):
-    """A stream that can also send from where nothing may wait."""
+    """A stream that can also send from synchronous code, without blocking."""
 
     def send_now(self, data: bytes) -> int:
-        """Send what goes out at once; returns how many bytes that was, perhaps none. Never fails.
+        """Send as much as possible without blocking, and return the number of bytes, which may be 0.
 
-        Not while a `send_all` is under way.
+        This never raises. It must not be called while a `send_all` is in progress.
         """
         ...
 
 
 @runtime_checkable
 class Addressed(Protocol):
-    """A stream that knows its two ends; a `Stream` without these attributes is labelled by the server."""
+    """A stream with the addresses of its two ends. The server makes up a label for a `Stream` without them."""
 
     peer: str
-    """`ip:port` of the other side."""
+    """The remote `ip:port`."""
 
     local: str
-    """`ip:port` of this side: the address that the peer reached us by."""
+    """The local `ip:port`, at which the peer reached this process."""
 
 
 class TaskStatus(Protocol):
-    """What Trio's and AnyIO's `start()` hand over; `started(value)` says that the service really is ready."""
+    """The task status that Trio's and AnyIO's `start()` pass in. `started(value)` reports that the service is ready."""
 
-    def started(self, value: Any, /) -> None: ...  # Any: the value's type is the starter's business
+    def started(self, value: Any, /) -> None: ...  # Any: the type depends on the service
 
 
 StreamHandler = Callable[[Stream], Awaitable[None]]
-"""Serves one connection and returns when it is over; the network closes the stream afterwards."""
+"""A function that serves one connection until it ends. The network then closes the stream."""
 
 
 class Network(Protocol):
-    """Where streams come from."""
+    """A source of outgoing and incoming streams."""
 
     async def connect(self, host: str, port: int) -> Stream:
-        """Open a stream. Raises `OSError` when nothing answers there."""
+        """Open a stream. Raises `OSError` if the connection fails."""
         ...
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
-        """Accept connections until cancelled, one task per connection; `started(bound port)` once listening.
+        """Accept connections until cancelled, running `handler` in a task for each.
 
-        Raises `OSError` before `started` when the address cannot be bound. Port 0 picks a free one.
+        Calls `task_status.started` with the bound port once it is listening; port 0 picks a free one. Raises `OSError`
+        before that if the address cannot be bound.
         """
         ...
 
@@ -101,4 +102,4 @@ BROKEN: Final = (
     trio.BrokenResourceError,
     trio.ClosedResourceError,
 )
-"""For `except`: how a stream reports a lost connection, or that another task closed it meanwhile."""
+"""The exceptions that a stream raises when its connection is lost, or when another task has closed it."""

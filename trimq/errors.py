@@ -1,24 +1,24 @@
-"""Every error that trimq raises on purpose: one tree, few leaves, each saying whose fault it was and what to do.
+"""The exceptions that trimq raises.
 
     TrimqError                  .advice, .retriable, .refresh_route
-    ├── BadInput                bytes or text from outside that nobody can use: the peer's fault
-    │   └── ProtocolError       a frame, header or body that breaks the wire format; ends that connection
+    ├── BadInput                malformed data from a peer or a file
+    │   └── ProtocolError       a frame, header or body violates the wire format; the connection is closed
     │       ├── FrameTooLarge
-    │       └── RecordError     a stored message, batch body, id or compressed body that breaks its format
-    ├── BadRequest (ValueError) our caller's fault: wrong name, too large, contradictory arguments
+    │       └── RecordError     a stored message, batch body, id or compressed body is malformed
+    ├── BadRequest (ValueError) invalid arguments, such as a bad name or an oversized message
     │   └── BadName
-    ├── BrokerError             the server refused: .code and .remark as it sent them
-    ├── NoRoute                 a link is missing: name server, topic, permission or broker
-    ├── NotStored               a send that surely was not stored: anything may be sent again, anywhere
-    ├── SendUnknown             a send without an answer: .id; send the same Message again
-    ├── NoReply                 a request that nobody answered in time: .id; it may be or have been processed
-    ├── Busy                    the server asks for patience: .retry_after seconds
-    ├── Denied                  credentials or permissions
-    └── Disconnected            a connection ended while it was needed: the request may have arrived
-        └── ConnectFailed       it could not even be made: nothing was sent
+    ├── BrokerError             any other error response from a server: .code, .remark
+    ├── NoRoute                 no name server, topic, writable queue or broker is available
+    ├── NotStored               the message was definitely not stored; it can be sent again, to any queue
+    ├── SendUnknown             the message may have been stored: .id; send the same Message again
+    ├── NoReply                 a request got no reply in time: .id; it may still be processed
+    ├── Busy                    the server is overloaded: .retry_after
+    ├── Denied                  authentication or authorization failed
+    └── Disconnected            a connection was lost; the request may have arrived
+        └── ConnectFailed       no connection could be opened; nothing was sent
 
-Applications catch leaves; servers catch `BadInput` at the edge of a connection. Errors are translated once, where a
-refusal or a lost connection becomes one of these; the cause stays attached (`raise ... from`).
+Applications catch the specific classes, and servers catch `BadInput` for each connection. An error response or a lost
+connection is translated into one of these once, with the cause attached (`raise ... from`).
 """
 
 from __future__ import annotations
@@ -46,14 +46,17 @@ __all__ = [
 
 
 class TrimqError(Exception):
-    """The root. `str()` is the message followed by the advice, so that a bare traceback already helps."""
+    """The base class of trimq's errors.
+
+    `message` describes the failure, and `advice`, which may be empty, suggests what to do. `str()` includes both.
+    """
 
     default_advice: ClassVar[str] = ""
-    """Only what is right for every error of the class. Other advice is given where the cause is known."""
+    """Advice that suits every error of the class. More specific advice is passed in where the cause is known."""
     retriable: ClassVar[bool] = False
-    """The same call may succeed if it is simply made again."""
+    """True if the same call may succeed when it is retried."""
     refresh_route: ClassVar[bool] = False
-    """The route should be asked for again before the next try."""
+    """True if the route should be refreshed before a retry."""
 
     def __init__(self, message: str = "", *, advice: str | None = None) -> None:
         super().__init__(message)
@@ -65,65 +68,71 @@ class TrimqError(Exception):
 
 
 class BadInput(TrimqError):
-    """Bytes or text from outside that cannot be understood. Never an assertion: the message carries the value."""
+    """Raised when external data is malformed. Such data never causes an assertion; the message includes the value."""
 
 
 class ProtocolError(BadInput):
-    """A peer broke the wire format. The reader of that connection closes it with one log line."""
+    """Raised when a peer violates the wire format. The connection's reader logs one line and closes it."""
 
 
 class FrameTooLarge(ProtocolError):
-    """The length word announces more than the limit; raised before anything of the frame is kept."""
+    """Raised when a frame's length prefix exceeds the limit, before the frame is buffered."""
 
     def __init__(self, message: str = "", *, advice: str | None = None, begun: bytes = b"") -> None:
         super().__init__(message, advice=advice)
         self.begun = begun
-        """What has come of the frame behind its length word: enough, mostly, to answer its sender."""
+        """The bytes received after the length prefix, which are usually enough to send an error response."""
 
 
 class RecordError(ProtocolError):
-    """A stored message, a batch body, a message id or a compressed body is damaged or cut short."""
+    """Raised when a stored message, batch body, message id or compressed body is corrupt or truncated."""
 
 
 class BadRequest(TrimqError, ValueError):
-    """The call itself cannot work, whatever the cluster does."""
+    """Raised when the call itself is invalid. Retrying it cannot succeed."""
 
 
 class BadName(BadRequest):
-    """A topic or group name that cannot exist."""
+    """Raised when a topic or group name is invalid."""
 
 
 class BrokerError(TrimqError):
-    """A server answered with a code other than success that has no leaf of its own."""
+    """Raised when a server returns an error that has no more specific exception class.
+
+    `code` is the response code, `remark` is the server's description, and `address` identifies the server, if known.
+    """
 
     def __init__(self, code: int, remark: str = "", *, address: str = "", advice: str | None = None) -> None:
         where = f" from {address}" if address else ""
-        super().__init__(f"code {code}{where}: {remark or 'no remark'}", advice=advice)
+        super().__init__(f"{remark or 'the request failed'} (code {code}{where})", advice=advice)
         self.code = code
         self.remark = remark
         self.address = address
 
 
 class NoRoute(TrimqError):
-    """There is no way to a broker for this topic; the message names the link that is missing."""
+    """Raised when no broker is available for a request. The message says what is missing."""
 
-    default_advice = "trimq doctor checks the cluster"
+    default_advice = "run trimq doctor to check the cluster"
     retriable = True
     refresh_route = True
 
 
 class NotStored(TrimqError):
-    """The message surely was not stored."""
+    """Raised when a send failed, and the message was definitely not stored. It can be sent again, to any queue."""
 
-    default_advice = "nothing was stored: the message may be sent again, to any queue"
+    default_advice = "nothing was stored, so the message can be sent again, to any queue"
     retriable = True
     refresh_route = True
 
 
 class SendUnknown(TrimqError):
-    """No answer came before the deadline, so the message may or may not have been stored."""
+    """Raised when a send got no response in time, so the message may or may not have been stored.
 
-    default_advice = "send the same Message object again: it is stored once"
+    Send the same `Message` object again, and it is stored once. `id` is the message's id.
+    """
+
+    default_advice = "send the same Message object again: it will be stored only once"
     retriable = True
     refresh_route = True
 
@@ -133,9 +142,12 @@ class SendUnknown(TrimqError):
 
 
 class NoReply(TrimqError):
-    """A request was stored and no reply came before the deadline: it may be processed all the same."""
+    """Raised when a request was stored, but no reply arrived in time. It may still be processed.
 
-    default_advice = "check that somebody consumes the topic and replies; ask again if asking twice is harmless"
+    `id` is the id of the request message.
+    """
+
+    default_advice = "check that a consumer reads the topic and replies; retry if the request is idempotent"
     retriable = True
 
     def __init__(self, message: str = "", *, id: str = "", advice: str | None = None) -> None:
@@ -144,7 +156,7 @@ class NoReply(TrimqError):
 
 
 class Busy(TrimqError):
-    """The server is over a limit and sheds load before doing anything."""
+    """Raised when an overloaded server rejects a request without processing it. Retry after `retry_after` seconds."""
 
     default_advice = "wait retry_after seconds, then try again"
     retriable = True
@@ -155,42 +167,42 @@ class Busy(TrimqError):
 
 
 class Denied(TrimqError):
-    """The credentials or the permissions of the topic, the group or the broker forbid it."""
+    """Raised when the credentials are rejected, or the permissions of the topic, group or broker forbid the request."""
 
 
 class Disconnected(TrimqError):
-    """A connection could not be opened, or ended while an answer was awaited."""
+    """Raised when a connection could not be opened, or was lost before the response. The request may have arrived."""
 
     retriable = True
     refresh_route = True
 
 
 class ConnectFailed(Disconnected):
-    """No connection could be made, so nothing was sent."""
+    """Raised when a connection could not be opened. Nothing was sent."""
 
 
 def group_is_down(*names: str) -> NoRoute:
-    """The error for an operation that needs replica groups which have left the name servers."""
+    """Return the error for an operation that needs replica groups that are no longer registered with a name server."""
     return NoRoute(
         f"replica group {', '.join(names)} is down, so the result would be incomplete",
-        advice=f"start its brokers; if it is gone for good: trimq broker delete {names[0]} --force",
+        advice=f"start its brokers, or if it is permanently gone, run trimq broker delete {names[0]} --force",
     )
 
 
 def no_name_server(*failures: str) -> NoRoute:
-    """The error when every name server has failed, each with one of these messages."""
+    """Return the error for when every name server has failed. `failures` are the individual error messages."""
     reason = "; ".join(failures) or "no address was given"
     if all("is no address" in each for each in failures):
         advice = ""
     elif all("TLS" in each for each in failures):
         advice = "check the CA, and that the server has a certificate for this host"
     else:
-        advice = "check that it runs, and its address; commands take -n HOST:PORT"
-    return NoRoute(f"no name server answers: {reason}", advice=advice)
+        advice = "check its address and that it is running; commands take -n HOST:PORT"
+    return NoRoute(f"cannot reach any name server: {reason}", advice=advice)
 
 
 def first_cause(error: BaseException) -> BaseException:
-    """The first error within nested exception groups, which is what Trio's nurseries raise."""
+    """Return the first error inside nested exception groups, such as those that Trio's nurseries raise."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error

@@ -1,4 +1,4 @@
-"""Make untrusted text safe to print: it cannot move the cursor, start a line, or reorder what is around it."""
+"""Escaping of untrusted text, so that printing it cannot move the cursor, start a line or reorder other text."""
 
 from __future__ import annotations
 
@@ -19,6 +19,6 @@ def escape(text: str) -> str:
 
 
 def safe_json(value: object, indent: int | None = None) -> str:
-    """JSON with those characters as escape sequences. Other scripts stay readable, and the value is unchanged."""
+    """Return JSON with the same characters escaped. Non-ASCII text stays readable, and the value is unchanged."""
     text = json.dumps(value, indent=indent, ensure_ascii=False)
     return _UNSAFE_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", text)

@@ -14,25 +14,25 @@ __all__ = ["Message", "Refuse"]
 
 
 class Refuse(Exception):
-    """Raise it to reject a request. The client receives the text."""
+    """Raise this in an extension to reject a request. The client receives the exception's text."""
 
 
 class Message:
-    """A message as extensions see it. Body and properties are decoded on first use."""
+    """A message as extensions see it. Its body and properties are decoded on first use."""
 
     def __init__(self, topic: str, body: bytes | memoryview, raw: bytes | str = b"", sys_flag: int = 0) -> None:
         self.topic = real_topic(topic, raw if isinstance(raw, bytes) else raw.encode(errors="replace"))
-        """As consumers see it: for a retry or a redriven dead letter, the topic that it was first sent to."""
+        """The topic that consumers see. For a retry or a redriven dead letter, this is the original topic."""
         self._body = body
         self._raw = raw
         self._sys_flag = sys_flag
 
     @cached_property
     def body(self) -> bytes:
-        """Decompressed, if its producer compressed it."""
+        """The body, decompressed if the producer compressed it."""
         return decompress(self._body, self._sys_flag)
 
     @cached_property
     def properties(self) -> Mapping[str, str]:
-        """The user's, and the system's such as `TAGS`, `KEYS` and `UNIQ_KEY`."""
+        """The application's properties, and system properties such as `TAGS`, `KEYS` and `UNIQ_KEY`."""
         return MappingProxyType(properties.parse(self._raw))

@@ -1,7 +1,8 @@
-"""Log lines: one line per event, a constant phrase, then the facts as `key=value`.
+"""Structured logging: one line per event, with a constant message followed by `key=value` fields.
 
-Code logs `log.info("leader elected", extra={"term": 7})`; the standard formatter would print the phrase and swallow
-the facts. Applications that embed the library keep their own logging set-up: only `__main__` modules call `setup`.
+Code logs `log.info("leader elected", extra={"term": 7})`. The standard formatter would print the message and drop the
+fields. Only `__main__` modules call `setup`, so applications that embed the library keep their own logging
+configuration.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ __all__ = ["FactsFormatter", "ThrottledLog", "library_log", "setup"]
 _STANDARD = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {"message", "asctime", "taskName"}
 PERIOD_S: Final = 60.0
 LINES_MAX: Final = 10
-"""In one period."""
+"""The maximum number of lines that a `ThrottledLog` writes per period."""
 
 
 class FactsFormatter(logging.Formatter):
-    """`2031-05-01 12:00:00,123 INFO namesrv.server: listening  port=9876`"""
+    """A formatter for lines such as `2031-05-01 12:00:00,123 INFO namesrv.server: listening  port=9876`."""
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
@@ -38,7 +39,7 @@ class FactsFormatter(logging.Formatter):
 
 
 def library_log(name: str) -> logging.Logger:
-    """The log of a module that runs in applications: its warnings have their facts in the text, for any formatter."""
+    """Return a logger for library code. Its warnings include their fields in the message, for any formatter."""
     log = logging.getLogger(name)
     log.addFilter(_spell_out)
     return log
@@ -56,24 +57,24 @@ def _with_facts(line: str, record: logging.LogRecord) -> str:
 
 
 def _text(value: object) -> str:
-    """A value on one line; in quotes when it would not read as one word."""
+    """Format a value on one line, quoting it unless it is a single word."""
     text = str(value)
     return text if text and text.isprintable() and not any(c in ' "=' for c in text) else repr(text)
 
 
 def setup(level: int | str = logging.INFO, *, stream: TextIO | None = None) -> None:
-    """Print the process's log to `stream` (standard error) from `level` on. Replaces an earlier set-up."""
+    """Log to `stream` (by default standard error) at `level` and above, replacing any earlier configuration."""
     handler = logging.StreamHandler(stream or sys.stderr)
     handler.setFormatter(FactsFormatter())
     logging.basicConfig(level=level, handlers=[handler], force=True)
 
 
 class ThrottledLog:
-    """Lines about clients, so few that no client can fill the log by connecting again and again.
+    """A rate-limited log for client events, so that no client can flood the log by reconnecting.
 
-    A port scan, a health check that speaks HTTP, a client that repeats its mistake each second: the first line says all
-    an operator needs. So each client host gets one line a minute for each kind of event, all hosts together ten; what
-    was left out is counted, and the next line says how often that was.
+    For a port scan, an HTTP health check or a client that repeats an error every second, the first line is all that an
+    operator needs. Each client host gets one line a minute for each kind of event, and all hosts together get ten.
+    Suppressed lines are counted, and the next line reports the count.
     """
 
     def __init__(self, log: logging.Logger) -> None:
@@ -83,11 +84,11 @@ class ThrottledLog:
         self._left_out = 0
 
     def info(self, event: str, peer: str, **facts: object) -> None:
-        """Write the line, or count it. `peer` is the client's `ip:port`."""
+        """Log an event, or count it if it is suppressed. `peer` is the client's `ip:port`."""
         self._line(logging.INFO, event, peer, facts)
 
     def warning(self, event: str, peer: str, **facts: object) -> None:
-        """The same for what someone may act on."""
+        """Like `info`, for an event that may need an operator's attention."""
         self._line(logging.WARNING, event, peer, facts)
 
     def _line(self, level: int, event: str, peer: str, facts: dict[str, object]) -> None:

@@ -1,7 +1,4 @@
-"""An outbox: messages that are sent exactly when a database transaction commits, and stored once.
-
-For SQLite and PostgreSQL; `put` takes a connection of `sqlite3`, psycopg or Django, `put_async` one of
-psycopg, aiosqlite, asyncpg or SQLAlchemy.
+"""A transactional outbox: messages are sent if and only if a database transaction commits, and are stored once.
 
     from trimq import outbox
 
@@ -10,29 +7,33 @@ psycopg, aiosqlite, asyncpg or SQLAlchemy.
         outbox.put(db, trimq.Message(topic="orders", body=b"..."))
 
     async with trimq.connect(...) as mq, outbox.open_relay(mq, "shop.db") as relay:
-        ...                                                 # sends what is there, and what comes
+        ...                                                 # sends existing and new rows
 
-`put` writes a row into your database, inside your transaction: so there is no half message, no check, and no moment in
-which the order exists and its message does not. A *relay*, in this process or another, sends the rows in their order.
+`put` writes a row to your database inside your transaction, so the data and its message commit together, without a half
+message or a check. A *relay*, in this process or another, then sends the rows. SQLite and PostgreSQL are supported.
+`put` accepts a connection from `sqlite3`, psycopg or Django, and `put_async` one from psycopg, aiosqlite, asyncpg or
+SQLAlchemy.
 
-Stored once, through any crash. Before a batch of rows is sent for the first time, what it consists of, its queue and
-its producer sequence are committed to the database. A relay that starts anew repeats exactly that batch, and the broker
-recognises it (docs/protocol.md, "Sends that are stored once"). Two relays on one database do no harm: they repeat each
-other's batches. At a broker that is not ours sequences mean nothing, and a crash can send a batch twice.
+**Ordering.** Rows keep their order within a queue, so messages with the same `order_key` stay in order. A row that the
+broker permanently rejects (too large, unknown topic) is marked with its error and does not block the others. `failed`
+lists such rows.
 
-The database may go back in time (a restored backup, a promoted standby), and its sequences with it. So each batch
-skips a number of sequences that is a hash of its message ids, and a "duplicate" response can only be about those ids.
-A broker that is ahead of the database reveals the restore: the relay then takes a new producer id and has the broker
-look up the ids of all waiting rows before it stores them.
+**Deduplication.** Before a batch is first sent, its rows, queue and producer sequence are committed to the database. A
+restarted relay resends exactly that batch, and the broker deduplicates it (docs/protocol.md, "Sends that are stored
+once"). Two relays on one database are safe, because they resend each other's batches. RocketMQ's brokers ignore
+sequences, so with them a crash can store a batch twice.
 
-Sequences count per replica group, and per queue on a topic with logical queues. Such a queue may have moved since a
-batch was stored, so the first batch for each chain item has its ids looked up in the queue's earlier replica groups.
+**Restores.** A restored backup or a promoted standby rewinds the database, including its sequences. Each batch
+therefore skips a number of sequences that is a hash of its message ids, so that a "duplicate" response can only refer
+to those ids. A broker that is ahead of the database reveals the restore. The relay then takes a new producer id, and
+has the broker look up the id of every pending row before storing it.
 
-Rows keep their order per queue: messages of one `order_key` stay in order. A row that the broker refuses for good
-(too large, topic unknown) is put aside with its error and does not hold up the others: `failed` lists them.
+**Logical queues.** Sequences are counted per replica group, or per queue on a topic with logical queues. Such a queue
+may have moved since a batch was stored, so the ids of the first batch for each mapping item are also looked up in the
+queue's earlier replica groups.
 
-**Two dialects.** The statements below are SQLite's and PostgreSQL's alike. Relays take turns: by SQLite's write lock,
-or by an advisory lock, which does not hold up those who put messages in.
+**Locking.** The same statements serve SQLite and PostgreSQL. Relays exclude each other with SQLite's write lock, or
+with a PostgreSQL advisory lock, which does not block `put`.
 """
 
 from __future__ import annotations
@@ -83,16 +84,16 @@ PRODUCER_GROUP: Final = "TRIMQ_OUTBOX"
 BATCH_ROWS: Final = 128
 BATCH_BYTES: Final = 256 * 1024
 POLL_S: Final = 0.2
-"""How often the relay looks for rows of which it was not told."""
+"""The interval at which the relay polls for new rows, unless `notify` wakes it earlier."""
 RESPONSE_TIMEOUT_S: Final = 30.0
 RETRY_S: Final = 1.0
 REDIRECTS_MAX: Final = 6
-"""Replica groups that a batch follows its logical queue through, before it waits `RETRY_S`."""
+"""The number of redirects that a batch for a logical queue follows before it waits for `RETRY_S`."""
 LOCKED_S: Final = 5.0
-"""How long a thread waits for a lock at a time: leaving the relay's block waits for that thread."""
+"""The timeout of one wait for a database lock. It is short, because closing the relay waits for that thread."""
 COMPRESS_OVER: Final = 4096
 TURN: Final = 0x7472696D71
-"""The advisory lock of PostgreSQL's relays: "trimq"."""
+"""The key of the PostgreSQL advisory lock that relays take: "trimq" in ASCII."""
 SEQUENCE_MAX: Final = 1 << 62
 """Past this sequence, the outbox starts over with a new producer id."""
 _POSTGRES_ADDRESS: Final = re.compile(
@@ -100,7 +101,7 @@ _POSTGRES_ADDRESS: Final = re.compile(
 )
 
 Connection: TypeAlias = sqlite3.Connection | Any
-"""Any: psycopg's or Django's, which are not installed everywhere."""
+"""`Any` stands for the connections of psycopg and Django, which are optional dependencies."""
 
 _SCHEMA: Final = {
     "trimq_outbox": """CREATE TABLE IF NOT EXISTS trimq_outbox (
@@ -127,14 +128,14 @@ _SCHEMA: Final = {
     "trimq_outbox_state": "CREATE TABLE IF NOT EXISTS trimq_outbox_state (name TEXT PRIMARY KEY, value TEXT NOT NULL)",
 }
 _BIGINT_COLUMNS: Final = {"trimq_outbox": "batch", "trimq_outbox_batch": "first"}
-"""By table: the column that older versions created with 32 bits in PostgreSQL."""
+"""For each table, the column that older versions created with 32 bits in PostgreSQL."""
 
 
 _INSERT: Final = "INSERT INTO trimq_outbox (topic, body, fields) VALUES ({}, {}, {})"
 
 
 def _driver(db: Connection) -> str | None:
-    """The package that a connection comes from, of those that need special handling."""
+    """Return the name of the connection's driver package, if it is one that needs special handling."""
     packages = (cls.__module__.partition(".")[0] for cls in type(db).__mro__)
     return next((name for name in packages if name in ("psycopg", "aiosqlite", "asyncpg", "sqlalchemy")), None)
 
@@ -151,7 +152,7 @@ def _async_error() -> BadRequest:
 
 
 def _not_awaitable(result: T) -> T:
-    """The result of a driver's call. Raises `BadRequest` for an awaitable, whose work would never be done."""
+    """Return a driver call's result. Raise `BadRequest` if it is an awaitable, which would never run."""
     if inspect.isawaitable(result):
         if inspect.iscoroutine(result):
             result.close()
@@ -160,7 +161,7 @@ def _not_awaitable(result: T) -> T:
 
 
 def _run(db: Connection, statement: str, *values: object) -> Any:  # Any: a cursor
-    """One statement, with `?` for its values, on any of the synchronous connections. Rows come as tuples."""
+    """Execute one statement, with `?` placeholders, on any synchronous connection. The cursor yields tuples."""
     if isinstance(db, sqlite3.Connection):
         cursor: Any = db.cursor()
         cursor.row_factory = None
@@ -170,7 +171,7 @@ def _run(db: Connection, statement: str, *values: object) -> Any:  # Any: a curs
     if not hasattr(db, "cursor"):
         raise BadRequest(
             f"{type(db).__name__} is not a database connection",
-            advice="pass a connection of sqlite3, psycopg or Django",
+            advice="pass a sqlite3, psycopg or Django connection",
         )
     cursor = _not_awaitable(db.cursor())
     if _driver(cursor) == "psycopg":
@@ -180,7 +181,7 @@ def _run(db: Connection, statement: str, *values: object) -> Any:  # Any: a curs
 
 
 def create(db: Connection) -> None:
-    """Create or upgrade the outbox's tables. Commits, but for Django, whose migrations do."""
+    """Create or upgrade the outbox's tables, and commit. With a Django connection, the migration commits instead."""
     for statement in _schema_changes(db, current_schema_only=True):
         _run(db, statement)
     if not hasattr(db, "vendor"):
@@ -188,10 +189,12 @@ def create(db: Connection) -> None:
 
 
 def put(db: Connection, message: Message) -> str:
-    """Write a message into the outbox, as part of the connection's transaction; returns its unique id.
+    """Write a message to the outbox as part of the connection's transaction, and return its unique id.
 
-    Raises `BadRequest` for a message that no broker would take, and for an asynchronous connection (see `put_async`).
-    `delay` and `ttl` count from now on.
+    The message's `delay` and `ttl` count from this call.
+
+    Raises:
+        BadRequest: if the message is invalid, or the connection is asynchronous (use `put_async`).
     """
     fields = _encode_fields(message)
     with _explain_sqlite_errors():
@@ -200,7 +203,7 @@ def put(db: Connection, message: Message) -> str:
 
 
 async def put_async(db: Any, message: Message) -> str:  # Any: the drivers are optional
-    """`put` for an asynchronous connection of psycopg, aiosqlite, asyncpg or SQLAlchemy, or SQLAlchemy's session."""
+    """Like `put`, for an async connection of psycopg, aiosqlite, asyncpg or SQLAlchemy, or a SQLAlchemy session."""
     driver = _driver(db)
     # asyncpg's pool has `execute` too, which runs outside the caller's transaction.
     if driver is None or not _is_async(db) or (driver == "asyncpg" and not hasattr(db, "is_in_transaction")):
@@ -224,7 +227,7 @@ async def put_async(db: Any, message: Message) -> str:  # Any: the drivers are o
 
 def _encode_fields(message: Message) -> str:
     """Validate a message and return all but its topic and body as JSON."""
-    prepare(message, COMPRESS_OVER)  # refuse here what can be refused, while the caller can still do something
+    prepare(message, COMPRESS_OVER)  # validate now, while the caller can still handle the error
     at = None if message.at is None else to_ms(message.at)
     if message.delay is not None:
         at = SystemClock().wall_ms() + round(message.delay / timedelta(milliseconds=1))
@@ -240,7 +243,8 @@ def _encode_fields(message: Message) -> str:
         "properties": {**carried(), **message.properties, **expires},
         "flag": message.flag,
     }
-    priority = {} if message.priority is None else {"priority": message.priority}  # 0 is one
+    # 0 is a valid priority, and must not be dropped
+    priority = {} if message.priority is None else {"priority": message.priority}
     return json.dumps({name: value for name, value in fields.items() if value} | priority)
 
 
@@ -250,28 +254,28 @@ def _explain_sqlite_errors() -> Iterator[None]:
         yield
     except sqlite3.OperationalError as error:
         if "no such table" in str(error):
-            advice = "call trimq.outbox.create(db) once before"
+            advice = "call trimq.outbox.create(db) once first"
         elif _will_pass(error):
-            advice = "nothing was written: roll back and repeat the transaction, or give connect() a longer timeout"
+            advice = "nothing was written: roll back and retry the transaction, or give connect() a longer timeout"
         else:
-            advice = "nothing was written: the database says why"
-        raise BadRequest(f"the outbox cannot be written: {error}", advice=advice) from error
+            advice = "nothing was written"
+        raise BadRequest(f"cannot write to the outbox: {error}", advice=advice) from error
 
 
 def _will_pass(error: sqlite3.OperationalError) -> bool:
-    """Whether the database is locked or full, and not damaged or missing."""
+    """Return whether the error is transient: the database is locked or full, not corrupt or missing."""
     return error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_FULL)
 
 
 def pending(db: Connection) -> int:
-    """How many messages wait to be sent."""
+    """Return the number of messages that are waiting to be sent, excluding failed ones."""
     (count,) = _run(db, "SELECT count(*) FROM trimq_outbox WHERE error IS NULL").fetchone()
     return int(count)
 
 
 @dataclass(frozen=True, slots=True)
 class FailedRow:
-    """A message that the broker refused for good."""
+    """An outbox row whose message the broker permanently rejected. Pass its `number` to `forget`."""
 
     number: int
     id: str
@@ -281,7 +285,7 @@ class FailedRow:
 
 
 def failed(db: Connection) -> list[FailedRow]:
-    """What was refused for good, oldest first."""
+    """Return the rows that the broker permanently rejected, oldest first."""
     rows = _run(
         db, "SELECT number, fields, topic, body, error FROM trimq_outbox WHERE error IS NOT NULL ORDER BY number"
     ).fetchall()
@@ -292,7 +296,10 @@ def failed(db: Connection) -> list[FailedRow]:
 
 
 def forget(db: Connection, number: int, *, retry: bool = False) -> None:
-    """Drop a failed row, or let the relay try it again. Part of the connection's transaction."""
+    """Delete a failed row, or with `retry=True` have the relay send it again.
+
+    The change is part of the connection's transaction.
+    """
     if retry:
         _run(db, "UPDATE trimq_outbox SET error = NULL, alone = 1 WHERE number = ?", number)
     else:
@@ -308,7 +315,7 @@ class _Row:
 
 @dataclass(frozen=True, slots=True)
 class _Batch:
-    """What is sent, and repeated, as it stands in the database."""
+    """A batch as recorded in the database. Every retry sends it unchanged."""
 
     number: int
     queue: Queue
@@ -316,9 +323,9 @@ class _Batch:
     rows: tuple[_Row, ...]
     pid: str
     previous_end: int
-    """The sequence after the last batch that the database knows to be stored in its stream."""
+    """The sequence after the stream's last batch that the database records as stored."""
     restored: bool
-    """Whether it has rows from a restored database, which may have been sent since the copy was made."""
+    """True if it has rows from a restored database, which may have been sent since the backup was made."""
 
     @property
     def identified(self) -> bool:
@@ -327,24 +334,24 @@ class _Batch:
 
 
 def _stream(queue: Queue) -> str:
-    """The name under which the sequences for this queue are counted."""
+    """Return the name of the stream in which this queue's sequences are counted."""
     return f"{queue.group}/{queue.topic}/{queue.id}" if queue.group == LOGICAL_GROUP else queue.group
 
 
 def _gap(rows: Sequence[_Row]) -> int:
-    """The number of sequences to skip before these rows: a 40-bit hash of their ids, never 0."""
+    """Return the number of sequences to skip before these rows: a 40-bit hash of their ids, never 0."""
     ids = json.dumps([(row.message.topic, row.message.id) for row in rows])
     return 1 + int.from_bytes(hashlib.blake2b(ids.encode(), digest_size=5).digest())
 
 
 class _Sqlite:
-    """The relay's side of an SQLite file."""
+    """The relay's access to an SQLite file."""
 
     def __init__(self, path: Path) -> None:
         self.name = str(path)
 
     def transact(self, work: Callable[..., T], *args: object) -> T:
-        """`work` with a connection of its own, as one transaction. Closing rolls back what is not committed."""
+        """Run `work` in one transaction on a new connection. If it fails, closing the connection rolls back."""
         with closing(sqlite3.connect(self.name, timeout=LOCKED_S, isolation_level=None)) as db:
             db.execute("BEGIN IMMEDIATE")
             result = work(db, *args)
@@ -359,13 +366,13 @@ class _Sqlite:
 
 
 class _Postgres:
-    """The relay's side of a PostgreSQL database: one connection, made again when it broke."""
+    """The relay's access to a PostgreSQL database, through one connection that is reopened after a failure."""
 
     def __init__(self, address: str) -> None:
         try:
             import psycopg
         except ImportError:
-            raise BadRequest("an outbox in PostgreSQL needs psycopg", advice="pip install 'psycopg[binary]'") from None
+            raise BadRequest("a PostgreSQL outbox requires psycopg", advice="pip install 'psycopg[binary]'") from None
 
         try:
             psycopg.conninfo.conninfo_to_dict(address)
@@ -373,7 +380,7 @@ class _Postgres:
             raise BadRequest(
                 "the PostgreSQL connection string is malformed", advice="check its keywords and quoting"
             ) from None
-        self.name = "PostgreSQL"  # the address may hold a password
+        self.name = "PostgreSQL"  # the address may contain a password
         self._connect = partial(psycopg.connect, address, connect_timeout=int(LOCKED_S))
         self._lost: type[Exception] = psycopg.OperationalError
         self._db: Any = None
@@ -399,53 +406,53 @@ class _Postgres:
 
 
 class Relay:
-    """Sends the rows of one outbox. Made by `open_relay`."""
+    """A background sender of the rows in one outbox. Use `open_relay` to open one."""
 
     def __init__(self, client: Client, place: _Sqlite | _Postgres) -> None:
         self._instance: Instance = client.instance
         self._place = place
         self._confirmed: dict[str, tuple[str, int]] = {}
-        """By stream: producer id and end sequence of the last batch that was acknowledged to this relay."""
+        """For each stream, the producer id and end sequence of the last batch acknowledged to this relay."""
         self._items: dict[str, tuple[str, int]] = {}
-        """By stream of a logical queue: replica group and generation of the chain item that stored that batch."""
+        """For each logical queue's stream, the replica group and generation of the mapping item that stored it."""
         self._turns: Counter[str] = Counter()
-        """Batches by replica group, for taking its queues in turn."""
+        """The number of batches per replica group, for choosing its queues round-robin."""
         self._refused_by: dict[int, set[str]] = {}
-        """Of a row that a replica group does not take: which groups have said so."""
+        """For each row number, the replica groups that have rejected the row."""
         self._unroutable: dict[str, NoRoute] = {}
         """Topics whose rows are skipped until `_reroute_at`, and why."""
         self._reroute_at = 0.0
         self._wake = anyio.Event()
         self._requested = 0
-        """Calls of `drain` so far."""
+        """The number of `drain` calls so far."""
         self._responded = 0
-        """Calls after which nothing waited at one moment."""
+        """The number of `drain` calls since which the outbox has been seen empty."""
         self._moved = anyio.Event()
         self.sent = 0
-        """Messages stored by this relay; those that turned out to be stored before are among them."""
+        """The number of messages that this relay has sent, including those that the broker deduplicated."""
         self.duplicates = 0
 
     def notify(self) -> None:
-        """A transaction with messages was committed: send them now, and not at the next look."""
+        """Wake the relay after a commit, so that it sends the new rows now instead of at its next poll."""
         self._wake.set()
 
     async def drain(self) -> None:
-        """Return when nothing waited at one moment from now on. Rows that failed do not count."""
+        """Wait until the outbox has been empty at some point after this call. Failed rows are ignored."""
         self._requested += 1
         mine = self._requested
         self._wake.set()
         while self._responded < mine:
             await self._moved.wait()
 
-    # --- the loop
+    # The relay loop
 
     async def run(self) -> None:
-        """Send until cancelled. What fails for a while is tried again."""
+        """Send rows until cancelled, retrying after transient errors."""
         waits = False
         while True:
             self._wake = anyio.Event()
             try:
-                # What an earlier life (or another relay) has begun comes first, exactly as it was.
+                # First resend, unchanged, the batches that an earlier run or another relay left open.
                 for begun in await self._with_db(_unsettled):
                     with suppress(NoRoute):  # a new client learns the replica group's addresses from the route
                         await self._instance.routes.publish_route(begun.queue.topic, DEFAULT_TOPIC_QUEUES)
@@ -455,7 +462,7 @@ class Relay:
                     await self._send(batch, again=False)
                     requested = self._requested
                 waits = False
-                if not await self._with_db(pending):  # another relay may be at it
+                if not await self._with_db(pending):  # another relay may still be sending
                     self._responded = requested
                     moved, self._moved = self._moved, anyio.Event()
                     moved.set()
@@ -463,7 +470,9 @@ class Relay:
                     await self._wake.wait()
             except TrimqError as error:
                 if not waits:
-                    log.warning("the outbox waits for a broker", extra={"path": self._place.name, "error": str(error)})
+                    log.warning(
+                        "the outbox is waiting for a broker", extra={"path": self._place.name, "error": str(error)}
+                    )
                 waits = True
                 await anyio.sleep(RETRY_S)
 
@@ -471,7 +480,7 @@ class Relay:
         return f"{self._instance.rng.getrandbits(64):016x}"
 
     async def _with_db(self, work: Callable[..., T], *args: object) -> T:
-        """`work` in a thread, with a connection of its own, as one transaction; waits for a database that is locked."""
+        """Run `work` in a worker thread as one transaction, retrying while the database is locked or unavailable."""
 
         waits = False
         while True:
@@ -482,13 +491,13 @@ class Relay:
                     raise
                 if not waits:
                     log.warning(
-                        "the outbox waits for its database", extra={"path": self._place.name, "error": str(error)}
+                        "the outbox is waiting for its database", extra={"path": self._place.name, "error": str(error)}
                     )
                 waits = True
             await anyio.sleep(RETRY_S)
 
     async def _next(self) -> _Batch | None:
-        """Choose the next rows, their queue and their numbers, and commit that choice."""
+        """Choose the rows, queue and sequence of the next batch, and commit that choice."""
         routed = await self._routed_rows()
         if routed is None:
             return None
@@ -498,7 +507,7 @@ class Relay:
         self._turns[queue.group] += 1
         chosen = [rows[0]]
         size = len(head.body)
-        # An earlier owner can report only a whole batch as stored: until one row is new, rows go one by one.
+        # A former owner can only report a whole batch as stored, so send rows singly until one is not a duplicate.
         probing = queue.group == LOGICAL_GROUP and _stream(queue) not in self._items
         for row in rows[1:]:
             if probing or rows[0].alone or is_postponed(head) or head.priority is not None:
@@ -516,9 +525,9 @@ class Relay:
         return await self._with_db(_assign, queue, chosen, self._new_pid())
 
     async def _routed_rows(self) -> tuple[tuple[Queue, ...], list[_Row]] | None:
-        """The oldest rows, from the first one whose topic is writable now, and that topic's queues; or None.
+        """Return the queues of the first writable topic and the oldest rows from there on, or None if there are none.
 
-        Raises `NoRoute` when only rows for other topics wait.
+        Raises `NoRoute` if all pending rows are for topics that cannot be written now.
         """
         if anyio.current_time() >= self._reroute_at:
             self._unroutable.clear()
@@ -531,7 +540,7 @@ class Relay:
                     route, _ = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
                     if queues := route.write_queues:
                         return queues, rows[at:]
-                    problem = NoRoute(f"no queue of {topic!r} is writable", advice="check the topic's permission")
+                    problem = NoRoute(f"topic {topic!r} has no writable queue", advice="check the topic's permission")
                 except NoRoute as error:
                     problem = error
                 self._unroutable[topic] = problem
@@ -543,20 +552,20 @@ class Relay:
     def _target(self, queues: tuple[Queue, ...], row: _Row) -> Queue:
         if key := row.message.order_key or row.message.lite_topic:
             return pick_by_key(queues, key)
-        if queues[0].group == LOGICAL_GROUP:  # the same queue after a restore, so that its owner finds the id
+        if queues[0].group == LOGICAL_GROUP:  # choose the same queue after a restore, so that its owner finds the id
             return queues[zlib.crc32(row.message.id.encode()) % len(queues)]
         group = self._group(queues, row)
         own = [queue for queue in queues if queue.group == group]
         return own[self._turns[group] % len(own)]
 
     def _group(self, queues: Sequence[Queue], row: _Row) -> str:
-        """The replica group for a row without an order key: the same after a restore, so that it finds the id."""
+        """Return the replica group for a row without an order key. It is stable, so a restore finds the id there."""
         if refused_by := self._refused_by.get(row.number):
             queues = [queue for queue in queues if queue.group not in refused_by] or queues
         return queues[zlib.crc32(row.message.id.encode()) % len(queues)].group
 
     async def _another_may_take(self, row: _Row, refused: Queue) -> bool:
-        """Whether there is another queue for a row whose topic this replica group does not take (any more)."""
+        """Record that a replica group rejected the row's topic, and return whether another one may accept it."""
         refused_by = self._refused_by.setdefault(row.number, set())
         refused_by.add(refused.group)
         route = await self._instance.routes.refresh(refused.topic)
@@ -577,7 +586,7 @@ class Relay:
             self._items.clear()
             if await self._with_db(_recover, batch, self._new_pid()):
                 log.warning(
-                    "the broker is ahead of the outbox's database, as after a restore: checking waiting rows by id",
+                    "the broker is ahead of the outbox's database, as after a restore: checking pending rows by id",
                     extra={"path": self._place.name, "group": group},
                 )
         elif response.code in _STORED:
@@ -588,7 +597,7 @@ class Relay:
             await self._with_db(_settle, batch)
             self._refused_by.pop(batch.rows[0].number, None)
         elif response.code in _REFUSED:
-            # Surely not stored: its numbers are free again.
+            # The batch was definitely not stored, so its sequences can be reused.
             here = response.code in (ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST)
             final = len(batch.rows) == 1 and not (here and await self._another_may_take(batch.rows[0], batch.queue))
             await self._with_db(_refused, batch, str(refusal(response, group)) if final else None)
@@ -596,7 +605,7 @@ class Relay:
             raise refusal(response, group)
 
     async def _follow_queue(self, batch: _Batch, *, again: bool) -> tuple[str, Command]:
-        """Offer a batch to the open chain item of its logical queue; returns the replica group and its response."""
+        """Send a batch to the open mapping item of its logical queue. Return the replica group and its response."""
         routes, stream = self._instance.routes, _stream(batch.queue)
         group, generation = self._items.pop(stream, ("", -1))
         redirects = 0
@@ -629,7 +638,7 @@ class Relay:
         ext = send_fields(batch.queue, messages, PRODUCER_GROUP, self._instance.clock.wall_ms())
         ext.update(more, pid=batch.pid, pe="0", ps=str(batch.first), pf=str(floor))
         if again:
-            ext["again"] = "1"  # if the sequence is new to the broker, it looks the ids up
+            ext["again"] = "1"  # if the sequence is new to the broker, it looks up the ids
         command = Command(
             code=RequestCode.SEND_MESSAGE_V2 if single else RequestCode.SEND_BATCH_MESSAGE,
             ext=ext,
@@ -659,23 +668,28 @@ _REFUSED: Final = frozenset(
 
 
 def _database(path: str | Path) -> _Sqlite | _Postgres:
-    """The database at an address. Errors do not quote the address, which may hold a password."""
+    """Return the database for an address. Errors do not quote the address, which may contain a password."""
     text = str(path)
     if isinstance(path, str) and _POSTGRES_ADDRESS.match(text):
         return _Postgres(text)
     if text in ("", ":memory:") or re.match(r"[\w+]+://", text):
         raise BadRequest(
             "the outbox's address is neither an SQLite file nor a PostgreSQL database",
-            advice="pass a file's path, 'postgresql://user@host/database' or 'host=... dbname=...'",
+            advice="pass a file path, 'postgresql://user@host/database' or 'host=... dbname=...'",
         )
     return _Sqlite(Path(path))
 
 
 @asynccontextmanager
 async def open_relay(client: Client, path: str | Path) -> AsyncIterator[Relay]:
-    """Send what is in the outbox of this database, for as long as the block runs. Creates its tables if need be.
+    """Run a `Relay`, which sends the rows of a database's outbox, for the duration of the block.
 
-    `path`: an SQLite file, or for PostgreSQL `postgresql://user@host/database` or `host=... dbname=...`.
+    The outbox's tables are created or upgraded if necessary.
+
+    Args:
+        client: The client to send with.
+        path: The path of an SQLite file, or a PostgreSQL address: `postgresql://user@host/database` or `host=...
+            dbname=...`.
     """
     place = _database(path)
     relay = Relay(client, place)
@@ -688,13 +702,14 @@ async def open_relay(client: Client, path: str | Path) -> AsyncIterator[Relay]:
         place.close()
 
 
-# --- what is done inside one transaction
+# Functions that run inside one database transaction
 
 
 def _schema_changes(db: Connection, *, current_schema_only: bool) -> list[str]:
-    """The statements that bring the tables up to date.
+    """Return the statements that bring the tables up to date.
 
-    PostgreSQL's catalog is read first: even with IF NOT EXISTS, its DDL needs the owner's rights and blocks writers.
+    PostgreSQL's catalog is read first, because even with IF NOT EXISTS its DDL needs the owner's rights and blocks
+    writers.
     """
     if isinstance(db, sqlite3.Connection) or getattr(db, "vendor", "postgresql") != "postgresql":
         return list(_SCHEMA.values())
@@ -719,7 +734,7 @@ def _schema_changes(db: Connection, *, current_schema_only: bool) -> list[str]:
 
 def _create(db: Connection) -> None:
     if not isinstance(db, sqlite3.Connection):
-        # Writers queue up behind DDL that waits for a lock, so give up soon; the relay retries.
+        # DDL that waits for a lock blocks all writers, so time out quickly; the relay retries.
         _run(db, "SET LOCAL lock_timeout = '200ms'")
     for statement in _schema_changes(db, current_schema_only=False):
         try:
@@ -798,7 +813,7 @@ def _unsettled(db: Connection) -> list[_Batch]:
 
 
 def _assign(db: Connection, queue: Queue, rows: Sequence[_Row], new_pid: str) -> _Batch | None:
-    """Fix what the next batch is. None when another relay was faster, or a restore has replaced the rows."""
+    """Record the next batch. Return None if another relay got there first, or a restore has replaced the rows."""
     marks = ",".join("?" * len(rows))
     numbers = [row.number for row in rows]
     free = _run(
@@ -827,28 +842,28 @@ def _assign(db: Connection, queue: Queue, rows: Sequence[_Row], new_pid: str) ->
 
 
 def _close(db: Connection, batch: _Batch) -> bool:
-    """Delete the record of a batch. False when it is gone: another relay has closed it, or a restore has undone it."""
+    """Delete a batch's record. Return False if another relay has already closed it, or a restore has removed it."""
     cursor = _run(db, "DELETE FROM trimq_outbox_batch WHERE number = ? AND first = ?", batch.number, batch.first)
     return bool(cursor.rowcount)
 
 
 def _settle(db: Connection, batch: _Batch) -> None:
-    """The batch is stored: delete its rows."""
+    """Delete the rows of a stored batch, and advance its stream's sequence."""
     if _close(db, batch):
         _set_state(db, f"next:{_stream(batch.queue)}", batch.first + len(batch.rows))
         _run(db, "DELETE FROM trimq_outbox WHERE batch = ?", batch.number)
 
 
 def _refused(db: Connection, batch: _Batch, error: str | None) -> None:
-    """The batch surely is not stored: note why (one row), or try its rows one by one to find the one at fault."""
+    """Close a rejected batch. Record `error` for its single row, or have its rows retried singly."""
     if _close(db, batch):
         _run(db, "UPDATE trimq_outbox SET batch = NULL, alone = 1, error = ? WHERE batch = ?", error, batch.number)
 
 
 def _recover(db: Connection, batch: _Batch, new_pid: str) -> bool:
-    """Release a batch whose sequence the broker has passed, and mark all waiting rows as possibly sent.
+    """Release a batch whose sequence the broker has passed, and mark all pending rows as possibly sent.
 
-    False when the batch is closed already: then it was another relay that moved the sequence on.
+    Return False if the batch is already closed, which means that another relay advanced the sequence.
     """
     if not _close(db, batch):
         return False

@@ -1,7 +1,7 @@
-"""Reads and validates RocketMQ's `plain_acl.yml`, for brokers at their first start and for `trimq account import`.
+"""Parsing and validation of RocketMQ's `plain_acl.yml`, for a broker's first start and `trimq account import`.
 
-An account is returned as the fields of request 50 (UPDATE_AND_CREATE_ACL_CONFIG). Every field is present, because a
-request keeps the old value of a field that it leaves out.
+An account is returned as the fields of request 50 (UPDATE_AND_CREATE_ACL_CONFIG). Every field is present, because the
+request keeps the old value of any field that it omits.
 """
 
 from __future__ import annotations
@@ -24,34 +24,34 @@ _ACCOUNT_KEYS: Final = (
 
 
 def parse_permission(word: str, resource: str) -> frozenset[str]:
-    """The subset of PUB and SUB that a word allows. Raises `ValueError`."""
+    """Return the subset of PUB and SUB that a permission string allows. Raises `ValueError`."""
     parts = frozenset(part.strip() for part in word.split("|"))
     if parts != {"DENY"} and not parts <= {"PUB", "SUB"}:
-        raise ValueError(f"{word!r} for {resource}: PUB, SUB, PUB|SUB or DENY is needed")
+        raise ValueError(f"invalid permission {word!r} for {resource}: expected PUB, SUB, PUB|SUB or DENY")
     return parts - {"DENY"}
 
 
 def parse_list(text: str, kind: str) -> dict[str, frozenset[str]]:
-    """Name → permission of `name=WORD,name=WORD`; the last entry for a name counts. Raises `ValueError`."""
+    """Parse `name=WORD,name=WORD` into permissions by name. The last entry for a name wins. Raises `ValueError`."""
     found = {}
     for entry in filter(str.strip, text.split(",")):
         name, equals, word = (part.strip() for part in entry.partition("="))
         if "*" in name:
-            raise ValueError(f"{entry!r}: names are exact in ACL 1.0; for a prefix use `trimq account grant`")
+            raise ValueError(f"{entry!r}: ACL 1.0 does not support wildcards; for a prefix use `trimq account grant`")
         if not equals or not re.fullmatch(r"[%|\w.-]+", name, re.ASCII):
-            raise ValueError(f"{entry!r} is no name=PUB|SUB")
+            raise ValueError(f"invalid entry {entry!r}: expected name=PUB|SUB")
         found[name] = parse_permission(word, f"{kind}:{name}")
     return found
 
 
 def read_accounts(text: str | bytes) -> tuple[list[dict[str, str]], list[str]]:
-    """The accounts of a file, and notices about what is left out. Raises `ValueError` with the line that is wrong."""
+    """Return a file's accounts, and notices about ignored settings. Raises `ValueError` with the line number."""
     content = read_yaml(text)
     _check_keys(content, _FILE_KEYS)
     accounts: dict[str, dict[str, str]] = {}
     notices = []
     if content.get("globalWhiteRemoteAddresses"):
-        notices.append("globalWhiteRemoteAddresses is left out: nobody is let in without a secret here")
+        notices.append("globalWhiteRemoteAddresses is ignored: trimq admits no client without a secret")
     for entry in _list(content, "accounts"):
         if not isinstance(entry, YamlMapping):
             raise ValueError(f"line {content.line}: an entry of accounts has no accessKey")
@@ -61,11 +61,11 @@ def read_accounts(text: str | bytes) -> tuple[list[dict[str, str]], list[str]]:
             raise ValueError(f"line {entry.line}: {problem}") from None
         name = fields["accessKey"]
         if accounts.setdefault(name, fields) is not fields:
-            raise ValueError(f"line {entry.line}: account {name} is in the file twice")
+            raise ValueError(f"line {entry.line}: account {name} is defined twice")
         if entry.get("whiteRemoteAddress"):
-            notices.append(f"whiteRemoteAddress of {name} is left out: it has to sign from there, too")
+            notices.append(f"whiteRemoteAddress of {name} is ignored: requests from that address must be signed too")
         if fields["admin"] == "true" and (fields["topicPerms"] or fields["groupPerms"]):
-            notices.append(f"{name} is an admin: its lists do not restrict it")
+            notices.append(f"{name} is an admin, so its topic and group permissions do not restrict it")
     return list(accounts.values()), notices
 
 
@@ -84,29 +84,29 @@ def _account(entry: YamlMapping) -> dict[str, str]:
         try:
             fields["admin"] = str(boolean().read(_word(entry, "admin") or "false")).lower()
         except KeyError:
-            raise ValueError("admin: true or false is needed") from None
+            raise ValueError("admin must be true or false") from None
     except ValueError as problem:
         raise ValueError(f"account {name}: {problem}") from None
     return fields
 
 
 def _check_keys(mapping: YamlMapping, known: Collection[str]) -> None:
-    """A misspelled or misplaced key would lose accounts or denials."""
+    """Reject unknown keys, because a misspelled or misplaced one would lose accounts or denials."""
     for key in mapping:
         if key not in known:
             shown = key.partition(":")[0][:40]  # without a space after the colon, the value is part of the key
-            raise ValueError(f"{shown} is no key at this place{nearest(key, known)}")
+            raise ValueError(f"{shown} is not a valid key here{nearest(key, known)}")
 
 
 def _list(mapping: YamlMapping, key: str) -> list[YamlValue]:
     value = mapping.get(key) or []
     if not isinstance(value, list):
-        raise ValueError(f"{key} is no list: each of its lines begins with a dash")
+        raise ValueError(f"{key} must be a list: start each of its lines with a dash")
     return value
 
 
 def _word(entry: YamlMapping, key: str) -> str:
     value = entry.get(key, "")
     if not isinstance(value, str):
-        raise ValueError(f"{key} is a list: one value is needed")
+        raise ValueError(f"{key} must be a single value, not a list")
     return value

@@ -1,7 +1,8 @@
-"""A YAML file as texts, lists and mappings: what RocketMQ's `plain_acl.yml` is made of.
+"""A YAML reader that yields only strings, lists and mappings, as needed for RocketMQ's `plain_acl.yml`.
 
-Values are text. Where YAML 1.1, and so RocketMQ, would read another text than the one that is written (`01234567` is an
-octal number), either could be meant, and the file is refused. So is a key that occurs twice in one mapping.
+All scalars are strings. If YAML 1.1, and therefore RocketMQ, would read a value differently from how it is written
+(`01234567` is an octal number), the value is ambiguous and the file is rejected. A duplicate key in a mapping is
+rejected too.
 """
 
 from __future__ import annotations
@@ -20,24 +21,24 @@ __all__ = ["YamlMapping", "YamlValue", "read_yaml"]
 YamlValue: TypeAlias = "str | list[YamlValue] | YamlMapping"
 
 _STAND_IN: Final = "\uf8ff"
-"""For bytes of an unknown code page: YAML lets it stand in comments, no value may have it."""
+"""The placeholder for bytes of an unknown code page. It may appear in comments, but not in values."""
 
 
 class YamlMapping(dict[str, YamlValue]):
-    """A mapping that knows in which line it begins."""
+    """A mapping that records the line on which it starts."""
 
     line = 0
 
 
 class _Loader(yaml.SafeLoader):
-    """Keeps the lines of mappings, and refuses repeated keys."""
+    """A loader that records the lines of mappings and rejects duplicate keys."""
 
-    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:  # Any: as the stubs have it
+    def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:  # Any: as in the type stubs
         node = super().compose_mapping_node(anchor)
         seen = set()
         for key in (key for key, _ in node.value if isinstance(key, yaml.ScalarNode)):
             if key.value in seen:
-                problem = f"{key.value[:40]} occurs twice: remove one, or begin a new entry with a dash"
+                problem = f"{key.value[:40]} occurs twice: remove one, or start a new entry with a dash"
                 raise yaml.MarkedYAMLError(problem=problem, problem_mark=key.start_mark)
             seen.add(key.value)
         return node
@@ -49,7 +50,7 @@ def _number(loader: _Loader, node: yaml.ScalarNode) -> str:
     except (ValueError, IndexError):
         read = None
     if read != node.value:
-        problem = "YAML reads this value as a number and changes its digits: it needs quotes"
+        problem = "YAML reads this value as a number and changes its digits: put it in quotes"
         raise yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
     return str(node.value)
 
@@ -69,32 +70,32 @@ for _tag in ("bool", "timestamp"):
 
 
 def read_yaml(data: str | bytes) -> YamlMapping:
-    """The mapping in a text, or in a file's bytes. Raises `ValueError` with the line that is wrong."""
+    """Parse a YAML mapping from text or a file's bytes. Raises `ValueError` with the line number."""
     text = re.sub(UNDECODED, _STAND_IN, decode(data) if isinstance(data, bytes) else data)
     try:
         value = _plain(_Loader(text).get_single_data(), {})
     except yaml.MarkedYAMLError as error:
         line = f"line {error.problem_mark.line + 1}: " if error.problem_mark is not None else ""
-        # Those two name the value, which may be a secret.
+        # These two errors quote the value, which may be a secret.
         unquoted = (error.problem or "").startswith(("found undefined alias", "could not determine a constructor"))
         raise ValueError(
-            f"{line}{'a value that begins like this needs quotes' if unquoted else error.problem}"
+            f"{line}{'a value that starts with this character must be quoted' if unquoted else error.problem}"
         ) from None
     except yaml.reader.ReaderError as error:
         before = text[: error.position]
-        raise ValueError(f"line {before.count(chr(10)) + 1}: a character that no text has") from None
+        raise ValueError(f"line {before.count(chr(10)) + 1}: unprintable character") from None
     except RecursionError:
-        raise ValueError("it is nested too deeply") from None
+        raise ValueError("the file is nested too deeply") from None
     if not isinstance(value, YamlMapping):
         if value:
-            raise ValueError("there are no keys with values in it")
+            raise ValueError("the file must contain keys with values")
         return YamlMapping()
     return value
 
 
-def _plain(value: Any, known: dict[int, YamlValue], line: int = 0) -> YamlValue:  # Any: whatever the file holds
+def _plain(value: Any, known: dict[int, YamlValue], line: int = 0) -> YamlValue:  # Any: any YAML value
     if id(value) in known:
-        return known[id(value)]  # repeated by an alias: once is enough
+        return known[id(value)]  # an alias of a value that is already converted
     if isinstance(value, dict):
         mapping = YamlMapping()
         mapping.line = line = getattr(value, "line", line)
@@ -109,5 +110,5 @@ def _plain(value: Any, known: dict[int, YamlValue], line: int = 0) -> YamlValue:
     if value is None:
         return ""
     if isinstance(value, str) and _STAND_IN in value:
-        raise ValueError(f"line {line}: a value here has letters of an unknown code page: save the file as UTF-8")
+        raise ValueError(f"line {line}: a value has characters in an unknown code page: save the file as UTF-8")
     return str(value)

@@ -1,6 +1,6 @@
-"""Calls that differ between Linux, macOS and Windows.
+"""System calls that differ between Linux, macOS and Windows.
 
-Each is chosen by whether the standard library has it, so tests can reach the fallbacks on Linux by removing names.
+Each is selected by whether the standard library has it, so tests can reach the fallbacks on Linux by removing names.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ else:
 
 
 def return_large_blocks(size: int) -> None:
-    """Have glibc give freed blocks of `size` bytes or more back to the system. Other C libraries already do.
+    """Make glibc return freed blocks of `size` bytes or more to the system. Other C libraries already do.
 
-    Left to itself, it raises that threshold to the largest block freed so far, up to 32 MiB, and keeps what is below.
+    By default, glibc raises that threshold to the largest block freed so far, up to 32 MiB, and keeps smaller ones.
     """
     if sys.platform == "linux":
         import ctypes
@@ -60,7 +60,7 @@ def return_large_blocks(size: int) -> None:
 
 
 def raise_open_files_limit() -> int | None:
-    """Raise the soft limit of open files as far as allowed, and return it; None if there is no limit."""
+    """Raise the soft limit on open files as far as allowed, and return it, or None if there is no limit."""
     if sys.platform == "win32":
         return None
     import resource
@@ -87,7 +87,7 @@ def sync_data(fd: int) -> None:
 
 
 def _full_sync(fd: int) -> bool:
-    """False if `F_FULLFSYNC` is not supported here. Other errors are raised, since a second sync may hide them."""
+    """Sync with `F_FULLFSYNC`, or return False if it is unsupported. Raise other errors, which a retry may hide."""
     command = getattr(fcntl, "F_FULLFSYNC", None)
     if sys.platform == "win32" or command is None:
         return False
@@ -101,7 +101,7 @@ def _full_sync(fd: int) -> bool:
 
 
 def allocate(fd: int, at: int, size: int) -> bool:
-    """Extend a file by zeros without writing them. False if the platform cannot. Raises `OSError`."""
+    """Extend a file with zeros without writing them. Return False if the platform cannot. Raises `OSError`."""
     fallocate = getattr(os, "posix_fallocate", None)
     if fallocate is not None:
         fallocate(fd, at, size)
@@ -115,7 +115,7 @@ def evict_from_cache(fd: int) -> None:
 
 
 def open_counter() -> tuple[int, ...]:
-    """Descriptors through which a thread wakes an event loop: an eventfd, or the two ends of a pipe.
+    """Open the descriptors through which a thread wakes an event loop: an eventfd, or the two ends of a pipe.
 
     The thread writes 64-bit numbers to the last one. The loop reads and sums them from the first, which never blocks.
     """
@@ -127,14 +127,14 @@ def open_counter() -> tuple[int, ...]:
 
 
 def boot_id() -> str:
-    """An id that changes whenever the machine boots; empty if it is unknown."""
+    """Return an id that changes whenever the machine boots, or an empty string if it is unknown."""
     with suppress(OSError):
         return (PROC / "sys/kernel/random/boot_id").read_text(encoding="ascii").strip()
     return _output("sysctl", "-n", "kern.bootsessionuuid").decode().strip()
 
 
 def first_ephemeral_port() -> int:
-    """Outgoing connections use no port below this one."""
+    """Return the lowest port that outgoing connections use."""
     try:
         return int((PROC / "sys/net/ipv4/ip_local_port_range").read_text().split()[0])
     except (OSError, ValueError, IndexError):
@@ -142,7 +142,7 @@ def first_ephemeral_port() -> int:
 
 
 def runs_with(pid: int, variable: str) -> bool:
-    """Whether a process is alive, and was started with `NAME=VALUE` in its environment."""
+    """Return whether a process is alive and was started with `variable` (`NAME=VALUE`) in its environment."""
     wanted = os.fsencode(variable)
     if not (PROC / "self").exists():
         state, _, line = _output("ps", "eww", "-o", "stat=", "-o", "command=", "-p", str(pid)).strip().partition(b" ")
@@ -156,7 +156,7 @@ def runs_with(pid: int, variable: str) -> bool:
 
 
 def _output(program: str, *arguments: str) -> bytes:
-    """Empty if the program is missing or fails."""
+    """Run a program and return its output, which is empty if it is missing or fails."""
     import shutil
     import subprocess
 

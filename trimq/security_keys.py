@@ -1,7 +1,7 @@
-"""Refuses security settings that a server would otherwise ignore.
+"""Rejection of security settings that a server would otherwise ignore.
 
-An unknown key normally gets a notice. If it is about access control or TLS, its author believes that the server is
-protected, so the start is refused unless other settings already provide that protection.
+An unknown key normally causes only a notice. If it concerns access control or TLS, the operator expects the server to
+be protected, so the server refuses to start unless other settings already provide that protection.
 """
 
 from __future__ import annotations
@@ -21,22 +21,25 @@ _SECURITY: Final = re.compile(
 )
 _OFF: Final = ("", "false", "no", "off", "0", "none")
 _HARMLESS: Final = re.compile(r"\w+cache(maxnum|expiredsecond|refreshsecond)|auth\w+whitelist|authconfigpath")
-"""RocketMQ's keys for caches, storage and exemptions: ignoring them lets nobody in."""
+"""RocketMQ's keys for caches, storage and exemptions. Ignoring them grants no access."""
 _PLUG_IN: Final = re.compile(r"auth(entication|orization)(metadata)?(provider|strategy)")
 
 
 @dataclass(frozen=True, slots=True)
 class Protection:
-    """The protection that a server's honoured settings provide."""
+    """The protection that a server's supported settings provide."""
 
     tls: ServerTls | None
     imports_accounts: bool = False
     verifies_servers: bool | None = None
-    """None: this server connects to no other."""
+    """Whether it verifies other servers' certificates, or None if it connects to no other server."""
 
 
 def check_ignored(key: str, value: str, known: Iterable[str], provided: Protection) -> None:
-    """Raise `ConfigError` if ignoring this key leaves the server less protected than it asks. Never shows the value."""
+    """Raise `ConfigError` if ignoring this key would leave the server less protected than the key requests.
+
+    The error never includes the value.
+    """
     hint, value = nearest(key, known), plain(value)
     if value.lower() in _OFF or not (_SECURITY.search(key) or _SECURITY.search(hint)):
         return
@@ -45,21 +48,21 @@ def check_ignored(key: str, value: str, known: Iterable[str], provided: Protecti
 
 
 def _missing(key: str, value: str, provided: Protection) -> str:
-    """Advice for a setting that is not met; empty if it is."""
+    """Return advice for a setting that is not satisfied, or an empty string if it is."""
     tls, is_client = provided.tls, provided.verifies_servers is not None
     match key:
         case "tls.server.need.client.auth" | "tls.server.authclient":
             met = tls is not None and bool(tls.authority)
-            advice = "client certificates are required by tls.server.trustCertPath, with tls.server.certPath"
+            advice = "to require client certificates, set tls.server.trustCertPath and tls.server.certPath"
         case "tls.enable" | "tls.client.authserver" if is_client:
             met, advice = bool(provided.verifies_servers), "TLS to other servers needs tls.client.trustCertPath"
-        case "tls.test.mode.enable":  # asks for a self-signed certificate, which is the default
+        case "tls.test.mode.enable":  # requests a self-signed certificate, which is the default
             met, advice = True, ""
         case "tls.enable":
             met, advice = tls is not None, "TLS needs tls.server.certPath and tls.server.keyPath"
         case "tls.client.certpath" | "tls.client.keypath" | "tls.client.keypassword" if is_client:
             met = tls is not None and value in (tls.certificate, tls.key, tls.password)
-            advice = "a broker shows the certificate of tls.server.certPath to other servers"
+            advice = "a broker presents the certificate in tls.server.certPath to other servers"
         case _ if key.startswith("tls.client.") and not is_client:
             met, advice = True, ""
         case "migrateauthfromv1enabled":
@@ -74,8 +77,8 @@ def _missing(key: str, value: str, provided: Protection) -> str:
 def check_tls(mode: str, certificate: str, key: str, authority: str) -> None:
     """Raise `ConfigError` for a `tls.server.*` setting that has no effect without another."""
     if mode == "enforcing" and not certificate:
-        raise ConfigError("tls.server.mode = 'enforcing': needs tls.server.certPath and tls.server.keyPath")
+        raise ConfigError("tls.server.mode = 'enforcing' needs tls.server.certPath and tls.server.keyPath")
     if bool(certificate) != bool(key):
-        raise ConfigError("tls.server.certPath and tls.server.keyPath: both are needed, or none")
+        raise ConfigError("tls.server.certPath and tls.server.keyPath must be set together")
     if authority and not certificate:
         raise ConfigError("tls.server.trustCertPath needs tls.server.certPath and tls.server.keyPath")

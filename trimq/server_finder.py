@@ -1,7 +1,8 @@
-"""Makes `broker`, `namesrv` and `raft` importable where no other package or module has these names.
+"""An import hook that provides `broker`, `namesrv` and `raft`, unless another package or module has the name.
 
-A wheel installs a copy of this file at its top level, and a `.pth` file calls `install` whenever Python starts; so it
-imports next to nothing. A folder on `sys.path` would not do: it outranks namespace packages and editable installations.
+A wheel installs a copy of this file at its top level, and a `.pth` file calls `install` whenever Python starts, so it
+imports almost nothing. Adding a directory to `sys.path` would not work: it would shadow namespace packages and editable
+installations.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ NAMES = ("broker", "namesrv", "raft")
 
 
 class ServerFinder:
-    """Asks all other finders first."""
+    """A finder for trimq's server packages that defers to all other finders."""
 
     def __init__(self, home: str) -> None:
         self._home = home
@@ -33,7 +34,7 @@ class ServerFinder:
         if not module:
             ours = os.path.join(folder, "__init__.py")
             return self._users(name) or spec_from_file_location(name, ours, submodule_search_locations=[folder])
-        # `python -m broker` beside a user's `raft`: run this file, which loads the servers under private names.
+        # For `python -m broker` next to a user's `raft`, run this file, which loads the servers under private names.
         if folder in (path or ()) and any(map(self._users, NAMES)):
             return spec_from_file_location(name, __file__)
         return None
@@ -49,7 +50,7 @@ class ServerFinder:
 
 
 def _has_code(folder: str) -> bool:
-    """A broker's data directory called `broker` is no package, though Python would import it as one."""
+    """Return whether a directory contains code. Python would import even a data directory named `broker`."""
     return any(name.endswith((".py", ".pyc", ".so", ".pyd")) for _, _, files in os.walk(folder) for name in files)
 
 

@@ -1,11 +1,10 @@
-"""Finds trimq's own `broker`, `namesrv` and `raft`, whatever else has one of these names.
+"""Loading of trimq's `broker`, `namesrv` and `raft` packages, even if those names are taken.
 
-An application may have a `broker.py`, and there are other distributions called `broker` and `raft`. Where such a name
-is taken, trimq's packages are loaded as `trimq_broker`, `trimq_namesrv` and `trimq_raft` instead, and what their
-modules import as `broker...` is translated. Where it is free they are loaded under their own names, so that a program
-that imports them has the same modules.
+An application may have a `broker.py`, and other distributions are called `broker` and `raft`. If any of the names is
+taken, trimq's packages are loaded as `trimq_broker`, `trimq_namesrv` and `trimq_raft`, and their imports are
+translated. Otherwise they are loaded under their own names, so that a program that imports them gets the same modules.
 
-Python asks the `__import__` of the module that imports, which is in its `__builtins__`: that is all there is to it.
+The translation replaces `__import__` in each module's `__builtins__`, which is where Python looks it up.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ __all__ = ["BUILTINS", "broker", "main", "namesrv"]
 NAMES = ("broker", "namesrv", "raft")
 PRIVATE = "trimq_"
 OURS = ("trimq.sim.", "trimq.testing.")
-"""Modules of the library that import servers."""
+"""The prefixes of the library modules that import servers."""
 
 _HERE = Path(__file__).resolve().parent
 HOME = _HERE / "_servers" if (_HERE / "_servers").is_dir() else _HERE.parent
-"""An installed trimq has them in a folder of its own, a checkout beside `trimq`."""
+"""The directory of the server packages: `trimq/_servers` in an installation, or the root of a checkout."""
 
 
 @cache
 def _taken() -> bool:
-    """Whether one of the names means something else in this process. Found out when a server is first needed."""
+    """Return whether any of the names refers to another module. Evaluated when a server is first needed."""
     for name in NAMES:
         loaded = sys.modules.get(name)
         spec = loaded.__spec__ if loaded is not None else find_spec(name)
@@ -60,7 +59,7 @@ def _import(
 
 
 BUILTINS: dict[str, Any] = {**vars(builtins), "__import__": _import}
-"""For a module whose functions import servers: `__builtins__ = BUILTINS` above them."""
+"""Builtins with the translating import. A module whose functions import servers sets `__builtins__ = BUILTINS`."""
 
 
 class _Loader(SourceFileLoader):
@@ -92,20 +91,20 @@ sys.meta_path.insert(0, _Finder())
 
 
 def broker() -> None:
-    """The console script `trimq-broker`."""
+    """Run the console script `trimq-broker`."""
     import_module(_translated("broker.__main__")).main()
 
 
 def namesrv() -> None:
-    """The console script `trimq-namesrv`."""
+    """Run the console script `trimq-namesrv`."""
     import_module(_translated("namesrv.__main__")).main()
 
 
 def main() -> None:
-    """`python -m trimq.servers broker|namesrv ...`."""
+    """Run `python -m trimq.servers broker|namesrv ...`."""
     which = {"broker": broker, "namesrv": namesrv}.get("".join(sys.argv[1:2]))
     if which is None:
-        sys.exit("trimq.servers: say which: broker or namesrv")
+        sys.exit("trimq.servers: the first argument must be broker or namesrv")
     del sys.argv[1]
     which()
 

@@ -1,7 +1,7 @@
-"""A name server and one unreplicated broker in the process that asks for them: `trimq standalone`, and tests.
+"""An in-process name server and unreplicated broker, for `trimq standalone` and tests.
 
-Both are the real ones, on real ports, so any client can be tried against them. `open_standalone` is for code on Trio,
-`BrokerThread` for any event loop or none.
+Both are the real servers on real ports, so any client can connect to them. Use `open_standalone` under Trio, and
+`BrokerThread` with any other event loop or none.
 """
 
 from __future__ import annotations
@@ -68,14 +68,14 @@ _UNSUPPORTED = {
         peerAuthenticationRequired""",
     "the name server needs a key without a password": "tls.server.keyPassword",
 }
-"""Keys that a configuration file may not change, by reason."""
+"""The keys that a configuration file may not change, grouped by reason."""
 
 
 class Standalone(NamedTuple):
-    """Where it listens, `host:port`."""
+    """The `host:port` addresses of a standalone name server and broker."""
 
     namesrv: str
-    """What clients are given."""
+    """The address to give to clients."""
     broker: str
 
 
@@ -88,10 +88,10 @@ async def open_standalone(
     bind: str = "127.0.0.1",
     configure: BrokerConfig | None = None,
 ) -> AsyncIterator[Standalone]:
-    """Run both servers for the duration of the block. Without a directory, everything is kept in memory.
+    """Run both servers for the duration of the block. If `directory` is None, all data is kept in memory.
 
-    Port 0 picks a free one. The arguments override the addresses and directory in `configure`. Raises `OSError` and
-    `broker.process.StartError`.
+    Port 0 picks a free port. The arguments override the addresses and directory in `configure`. Raises `OSError` or
+    `broker.process.StartError` if a server cannot start.
     """
     config = configure or standalone_config()
     config = replace(
@@ -107,7 +107,7 @@ async def open_standalone(
 
 
 def standalone_config(path: Path | None = None, defaults: Mapping[str, str] | None = None) -> BrokerConfig:
-    """The broker's configuration, from a file if there is one. Raises `ConfigError` for any key without effect."""
+    """Return the broker's configuration, from `path` if given. Raises `ConfigError` for a key that has no effect."""
     from broker.config import BrokerConfig, ConfigError, TlsMode, load_config, parse_settings
 
     defaults = {**_DEFAULTS, **(defaults or {})}
@@ -171,7 +171,7 @@ async def open_servers(directory: Path | None, port: int, config: BrokerConfig) 
         tls_server_trust_cert_path=config.tls_authority,
     )
     host = config.bind_address
-    if config.listens_everywhere and config.tls_trusted:  # the name in the certificate
+    if config.listens_everywhere and config.tls_trusted:  # use the name in the certificate
         host = config.broker_ip.partition(":")[0]
     async with trio.open_nursery() as outer:
         kv = KVFile(directory / "kvConfig.json") if directory is not None else None
@@ -198,7 +198,7 @@ def _in_memory(_: str) -> AbstractAsyncContextManager[FileSystem]:
 async def until_listed(namesrv: str, replica: Replica) -> None:
     """Wait until clients can use the broker: the name server lists it as the leader, with all its topics.
 
-    At its first start a leader creates its system topics, among them the template for new ones, and its accounts.
+    On its first start, a leader creates its accounts and system topics, including the template for new topics.
     """
     from broker.features.live_config import in_force
     from broker.replica import client_tls
@@ -211,7 +211,7 @@ async def until_listed(namesrv: str, replica: Replica) -> None:
         while True:
             topics = {each.name for each in replica.state.topics.all()}
             if not in_force(config, replica.state).auto_create_topic:
-                topics.discard(DEFAULT_TOPIC)  # not registered then
+                topics.discard(DEFAULT_TOPIC)  # the template is not registered then
             if config.broker_name in topics and accounts <= replica.state.accounts.by_name.keys():
                 groups = (await session.cluster()).brokerAddrTable
                 if topics <= set(await session.topics()) and any(
@@ -222,7 +222,7 @@ async def until_listed(namesrv: str, replica: Replica) -> None:
 
 
 class ServerThread(ABC):
-    """Servers in a thread of their own, for as long as its `with` block runs."""
+    """A base class that runs servers in a background thread for the duration of a `with` block."""
 
     def __init__(self) -> None:
         self._failure: BaseException | None = None
@@ -233,10 +233,10 @@ class ServerThread(ABC):
 
     @abstractmethod
     def _open(self) -> AbstractAsyncContextManager[object]:
-        """The servers: ready when its block begins, gone when it ends."""
+        """Return a context manager that starts the servers and waits until they are ready, and stops them on exit."""
 
     def __enter__(self) -> Self:
-        """Return when clients find them. Raises what kept them from starting."""
+        """Start the servers and wait until clients can use them. Raises any error that prevents their start."""
         self._thread.start()
         if not self._started.wait(START_S):
             raise TimeoutError(f"the broker was not ready within {START_S:g} s")
@@ -245,7 +245,7 @@ class ServerThread(ABC):
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        """Stop them. Raises what made them fail."""
+        """Stop the servers. Raises any error with which they failed."""
         if self._token is not None and self._stop is not None and self._thread.is_alive():
             self._token.run_sync_soon(self._stop.set)
         self._thread.join()
@@ -253,14 +253,14 @@ class ServerThread(ABC):
             raise self._failure
 
     def _call(self, work: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
-        """Await `work` there, and wait for it here."""
+        """Await `work` in the servers' thread, and return its result."""
         return trio.from_thread.run(work, *args, trio_token=self._token)
 
     def _main(self) -> None:
         try:
             trio.run(self._serve)
         except BaseException as failure:
-            self._failure = failure  # the thread that waits for it raises it
+            self._failure = failure  # re-raised in the waiting thread
         finally:
             self._started.set()
 
@@ -272,7 +272,10 @@ class ServerThread(ABC):
 
 
 class BrokerThread(ServerThread):
-    """Name server and broker on loopback, in memory or in a directory."""
+    """A name server and a broker on loopback, running in a background thread for the duration of a `with` block.
+
+    Data is stored in `directory`, or in memory if that is None.
+    """
 
     def __init__(
         self,
@@ -284,7 +287,7 @@ class BrokerThread(ServerThread):
     ) -> None:
         super().__init__()
         self.namesrv = ""
-        """What clients are given: `trimq.connect(broker.namesrv)`."""
+        """The name server's address, for `trimq.connect(broker.namesrv)`."""
         self._server = partial(open_standalone, directory, port=port, broker_port=broker_port, configure=configure)
 
     @asynccontextmanager

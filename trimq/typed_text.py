@@ -1,11 +1,11 @@
-"""Settings files and other text that people saved: decoding, lines, Java properties and TOML.
+"""Reading of settings files and other user-written text: decoding, lines, Java properties and TOML.
 
-Notepad writes a byte-order mark, PowerShell UTF-16, older Windows programs the code page of their country; all of them
-mean the text that a clean UTF-8 file would hold. What no mark or pattern proves is never guessed: letters of an unnamed
-code page may stand in remarks, and are refused in keys and values. Only line feed, carriage return or both end a line;
-a form feed or U+2028 inside a remark does not.
+Notepad writes a byte-order mark, PowerShell writes UTF-16, and older Windows programs use the local code page. Files
+are decoded by their byte-order mark or UTF-16 pattern, or else as UTF-8. A code page is never guessed: its characters
+are allowed in comments, and rejected in keys and values. Only a line feed, a carriage return or both end a line; a form
+feed or U+2028 in a comment does not.
 
-Settings are Java properties (`.conf`, `.properties`) or TOML, keys at the top level; both give the same texts by key.
+Settings are Java properties (`.conf`, `.properties`) or TOML with top-level keys. Both yield the same strings by key.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _MARKS: Final = (
 
 
 _FORBIDDEN: Final = "\udfff"
-"""Stands where bytes are no letter of the encoding; no text can have it."""
+"""The marker for bytes that are invalid in the encoding. Valid text cannot contain it."""
 
 
 def _forbidden(error: UnicodeError) -> tuple[str, int]:
@@ -44,11 +44,11 @@ codecs.register_error("trimq.forbidden", _forbidden)
 
 
 def _encoding(head: bytes) -> tuple[str, int]:
-    """How a text that begins like this is encoded, and the length of its mark; "" when nothing tells."""
+    """Detect the encoding from a text's first bytes. Return it, or "" if unknown, and the byte-order mark's length."""
     for mark, name in _MARKS:
         if head.startswith(mark):
             return name, len(mark)
-    even, odd = head[:8:2], head[1:8:2]  # the first four letters: later ones may be of any script
+    even, odd = head[:8:2], head[1:8:2]  # only the first four characters, since later ones may not be ASCII
     if odd and not any(odd) and all(even):
         return "utf-16-le", 0
     if odd and not any(even) and all(odd):
@@ -57,16 +57,18 @@ def _encoding(head: bytes) -> tuple[str, int]:
 
 
 def decode(data: bytes) -> str:
-    """The text of a file. Raises `ValueError` for what is none.
+    """Decode a file's contents. Raises `ValueError` if they are not text.
 
-    Bytes of an unknown code page become lone surrogates, as in PEP 383, for the reader of a value to refuse.
+    Bytes of an unknown code page become lone surrogates, as in PEP 383, so that value parsers can reject them.
     """
     encoding, mark = _encoding(data)
     try:
         text = data[mark:].decode(encoding or "utf-8")
     except UnicodeDecodeError:
         if encoding:
-            raise ValueError(f"begins as {encoding.upper()} and goes on as something else: save it as UTF-8") from None
+            raise ValueError(
+                f"starts as {encoding.upper()} but continues in another encoding: save it as UTF-8"
+            ) from None
         text = data.decode("ascii", "surrogateescape")
     if "\0" in text:
         raise ValueError("is not a text file")
@@ -74,7 +76,7 @@ def decode(data: bytes) -> str:
 
 
 def lines(text: str) -> list[str]:
-    """The lines of a text, whichever system ended them."""
+    """Split a text into lines, with any platform's line endings."""
     return re.split(r"\r\n|\r|\n", text)
 
 
@@ -83,23 +85,24 @@ def _decoder(encoding: str) -> codecs.IncrementalDecoder:
 
 
 class LineReader:
-    """Cut a stream into lines in UTF-8. Bytes of an encoding that nothing tells come out as they are."""
+    """A splitter of a byte stream into UTF-8 lines. Bytes of an unknown encoding pass through unchanged."""
 
     def __init__(self, encoding: str = "") -> None:
-        """`encoding` as the caller knows it; else a mark, or the pattern of UTF-16, tells. Raises `LookupError`."""
+        """Use `encoding`, or else detect it from a byte-order mark or UTF-16 pattern. Raises `LookupError`."""
         self._encoding = encoding
         self._decoder = _decoder(encoding) if encoding else None
         self._begun = bool(encoding)
         self._marked = True
-        """The first letter may be a byte-order mark."""
+        """True while the next character may be a byte-order mark."""
         self._forbidden = False
         self._held = bytearray()
         self._ends = False
 
     def feed(self, data: bytes) -> list[bytes]:
-        """The lines that are complete now, without their ends.
+        """Add data, and return the lines that are now complete, without their line endings.
 
-        At bytes that the encoding does not have, the lines before them are returned. The next call raises `ValueError`.
+        At bytes that are invalid in the encoding, the preceding lines are returned, and the next call raises
+        `ValueError`.
         """
         if not self._begun:
             self._held += data
@@ -109,7 +112,7 @@ class LineReader:
         return self._split(self._decoded(data))
 
     def end(self) -> list[bytes]:
-        """What is left when the stream is over. A text that knows no line feed has carriage returns (old Macs)."""
+        """Return the remaining lines at the end of the stream. Text without line feeds is split at carriage returns."""
         found = self._split(self._decoded(b"" if self._begun else self._begin(), final=True))
         if self._forbidden:
             self._refuse()
@@ -141,7 +144,7 @@ class LineReader:
         return text.encode()
 
     def _refuse(self) -> NoReturn:
-        raise ValueError(f"it has bytes that are no text in {self._encoding}")
+        raise ValueError(f"it contains bytes that are not valid {self._encoding}")
 
     def _split(self, data: bytes) -> list[bytes]:
         first, *more = data.split(b"\n")
@@ -155,36 +158,41 @@ class LineReader:
 
 
 class Settings(dict[str, str]):
-    """Texts by key, and where they stand."""
+    """The values of a settings file by key, with their line numbers."""
 
     def __init__(self) -> None:
         super().__init__()
         self.lines: dict[str, int] = {}
         self.notices: list[str] = []
-        """Remarks for the author of the file, each to be said once."""
+        """Notices for the file's author, each to be reported once."""
 
     def put(self, key: str, value: str, line: int) -> None:
-        """Note one setting. The last of two counts, as in Java."""
+        """Add one setting. If a key occurs twice, the last value wins, as in Java."""
         if UNDECODED.search(key):
-            raise ConfigError(f"line {line}: the key is in a code page that the file does not name: save it as UTF-8")
+            raise ConfigError(f"line {line}: the key has characters in an unknown code page: save the file as UTF-8")
         if (earlier := known_key(key, self)) is not None:
-            self.notices.append(f"{key} stands on line {self.lines[earlier]} and again on line {line}, which counts")
+            self.notices.append(
+                f"{key} is set on line {self.lines[earlier]} and again on line {line}, which takes precedence"
+            )
             del self[earlier], self.lines[earlier]
         self[key] = value
         self.lines[key] = line
 
     def placed(self, error: ConfigError) -> ConfigError:
-        """The error with the line of its key, with which its text begins."""
+        """Prefix an error with the line number of the key that its text starts with."""
         key = known_key(str(error).partition(" ")[0], self.lines)
         return error if key is None else ConfigError(f"line {self.lines[key]}: {error}")
 
     def text(self, key: str) -> str:
-        """The value of the key, which is found in any letter case; "" when it is left out."""
+        """Return a key's value, ignoring case, or "" if the key is absent."""
         return self.get(known_key(key, self) or "", "")
 
 
 def read_settings(path: Path) -> Settings:
-    """The settings of a file: `.toml` is TOML, everything else properties. Raises `ConfigError`, without the path."""
+    """Read a settings file, as TOML if it ends in `.toml` and otherwise as properties.
+
+    Raises `ConfigError`, whose text does not include the path.
+    """
     try:
         content = decode(path.read_bytes())
     except OSError as error:
@@ -198,10 +206,11 @@ def read_settings(path: Path) -> Settings:
 
 
 def real_path(key: str, path: str, environment: Mapping[str, str], *, given: str = "") -> str:
-    """The path that a setting means: `~` and variables are replaced. Raises `ConfigError`.
+    """Expand `~` and variables in a path setting. Raises `ConfigError`.
 
-    `given` is the text of the file. Up to 0.1 it was taken letter by letter, so messages may lie in a folder whose name
-    begins with a quote or a dollar sign; they are pointed out, since a start beside them would hide them.
+    `given` is the value as written in the file. Versions up to 0.1 used it literally, so messages may be stored in a
+    directory whose name starts with a quote or a dollar sign. Such a directory is reported as an error, since starting
+    with another one would hide its messages.
     """
     try:
         found = Path(expand(path, environment)).expanduser()
@@ -219,10 +228,10 @@ def real_path(key: str, path: str, environment: Mapping[str, str], *, given: str
 
 
 def read_toml(content: str) -> Settings:
-    """Top-level keys with their values as text; lists are joined by semicolons, as RocketMQ writes them."""
+    """Parse top-level TOML keys into strings. Lists are joined with semicolons, as RocketMQ writes them."""
     rows = lines(content)
     try:
-        table = tomllib.loads("\n".join(rows))  # it knows no lone carriage return
+        table = tomllib.loads("\n".join(rows))  # tomllib rejects a lone carriage return
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(_not_toml(str(error), rows)) from None
     found = Settings()
@@ -231,13 +240,13 @@ def read_toml(content: str) -> Settings:
         starts = (rf"""[\s\["']*{name}\b""" for name in (re.escape(key), rf"""(?:\w+\.)*{last}"""))
         line = next((at for start in starts for at, row in enumerate(rows, 1) if re.match(start, row)), 0)
         if isinstance(value, dict):
-            raise ConfigError(f"line {line}: [{key}]: keys stand at the top level, without tables")
+            raise ConfigError(f"line {line}: [{key}]: tables are not supported; put the keys at the top level")
         found.put(key, ";".join(map(_text, value)) if isinstance(value, list) else _text(value), line)
     return found
 
 
 def _flattened(table: Mapping[str, object], prefix: str = "") -> Iterator[tuple[str, object]]:
-    """TOML reads a dotted key such as `tls.server.mode` as nested tables: join those again."""
+    """Flatten the nested tables that TOML makes of a dotted key such as `tls.server.mode`."""
     for key, value in table.items():
         if isinstance(value, dict) and (prefix or key.lower() == "tls"):
             yield from _flattened(value, f"{prefix}{key}.")
@@ -252,11 +261,11 @@ def _text(value: object) -> str:
 def _not_toml(error: str, rows: list[str]) -> str:
     place = re.search(r"\s*\(at line (\d+), column \d+\)", error)
     if place is None:
-        return f"is not TOML: {error}"
+        return f"is not valid TOML: {error}"
     row = trim(rows[int(place[1]) - 1])
     if UNDECODED.search(row):
-        return f"line {place[1]}: letters in a code page that the file does not name: save the file as UTF-8"
-    hidden = "" if row.isprintable() else "; it has an invisible character, so type it anew"
+        return f"line {place[1]}: characters in an unknown code page: save the file as UTF-8"
+    hidden = "" if row.isprintable() else "; it contains an invisible character, so retype it"
     row = re.sub(r"(?i)(password|secret).*", r"\1...", row)
     return (
         f"line {place[1]}: {row!r} is not TOML: {error.replace(place[0], '')}{hidden}"
@@ -271,7 +280,7 @@ _SEPARATORS = "=:＝："
 
 
 def read_properties(content: str) -> Settings:
-    """Java's properties format: `key=value`, `key: value`, `#` and `!` comments, a backslash continues a line.
+    """Parse Java properties: `key=value` or `key: value`, `#` and `!` comments, and backslash continuation.
 
     Raises `ConfigError` for a line without a value separator, which in practice is a typing mistake.
     """
@@ -290,7 +299,7 @@ def read_properties(content: str) -> Settings:
         key, value = _split(joined, begun)
         found.put(_unescape(key, begun), _unescape(value, begun), begun)
     if pending:
-        raise ConfigError(f"line {begun}: ends within a continued line: remove the backslash at its end")
+        raise ConfigError(f"line {begun}: the file ends in a continued line: remove the trailing backslash")
     return found
 
 

@@ -1,9 +1,8 @@
-"""Values as people type them: text in, a typed value out, or an error that names key, value and what to write instead.
+"""Parsers for user-written values. Their errors name the key and value, and what to write instead.
 
-Configuration files, environment variables, options and address pages all come here, so that a list, a size or a time
-means the same wherever it stands. A way of writing that can mean one thing only is taken (`48h`, `a:1；b:2`, `"a"`,
-`75%`); where the meaning would be a guess (`1,024`, `01/02/2026`) the error says what to write. Everything here is
-pure: the environment and the time are arguments.
+Configuration files, environment variables, options and address pages all use these, so a list, size or time means the
+same everywhere. Any unambiguous notation is accepted (`48h`, `a:1；b:2`, `"a"`, `75%`), and ambiguous ones (`1,024`,
+`01/02/2026`) are rejected. All functions are pure: the environment and the current time are arguments.
 """
 
 from __future__ import annotations
@@ -50,47 +49,47 @@ E = TypeVar("E", bound=StrEnum)
 _BLANKS: Final = " \t\n\r\f\v\x85\xa0\xad\u1680\u2028\u2029\u202f\u205f\u3000\ufeff" + "".join(
     map(chr, (*range(0x2000, 0x2010), *range(0x2060, 0x2065)))
 )
-"""White space, and the invisible characters that come along when a line is copied from a page or a chat."""
+"""Whitespace, and the invisible characters that get copied along with a line from a web page or chat."""
 
 
 UNDECODED: Final = re.compile("[\ud800-\udfff]")
-"""Stands for a byte of an unknown code page (`typed_text.decode`)."""
+"""Matches the placeholder for a byte of an unknown code page (see `typed_text.decode`)."""
 
 
 class ConfigError(ValueError):
-    """A setting that cannot be used. The text begins with its key, then says which value and what is allowed."""
+    """An invalid setting. The text starts with its key, followed by the value and what is allowed."""
 
 
 class Unclear(ValueError):
-    """Why a value cannot be taken, or what to write instead: more than the allowed range says."""
+    """An invalid or ambiguous value. The text gives the reason or a correction, beyond the allowed range."""
 
 
 @dataclass(frozen=True, slots=True)
 class Parser:
-    """How one value is read, and the words for what is allowed: message and check cannot drift apart."""
+    """A function that parses one value, paired with a description of what it accepts so that the two stay in sync."""
 
-    read: Callable[[str], Any]  # Any: each key has its own type; the fields that are set are typed
+    read: Callable[[str], Any]  # Any: each key has its own type, and the fields that are set are typed
     allowed: str
     literal: bool = False
-    """`read` gets the value with its quotes and remarks."""
+    """If true, `read` gets the value with its quotes and comment."""
     secret: bool = False
-    """Errors do not repeat the value."""
+    """If true, errors do not include the value."""
 
     def parse(self, key: str, value: str) -> Any:
-        """The typed value. Raises `ConfigError` naming key, value and allowed range."""
+        """Return the parsed value. Raises `ConfigError` with the key, the value and the allowed range."""
         value = trim(value)
         wanted = value if self.literal else plain(value)
         if UNDECODED.search(wanted):
-            raise ConfigError(f"{key} has letters in a code page that the file does not name: save the file as UTF-8")
+            raise ConfigError(f"{key} has characters in an unknown code page: save the file as UTF-8")
         try:
             return self.read(wanted)
         except (ValueError, KeyError) as error:
             detail = f" ({error})" if isinstance(error, Unclear) else ""
             shown = "..." if self.secret else repr(value)
-            raise ConfigError(f"{key} = {shown}: allowed is {self.allowed}{detail}") from None
+            raise ConfigError(f"{key} = {shown}: expected {self.allowed}{detail}") from None
 
 
-# --- what every value has in common
+# --- common syntax
 
 _REMARK = re.compile(r"(?:^|\s)(?:#|//).*", re.DOTALL)
 _QUOTED = re.compile(
@@ -99,12 +98,12 @@ _QUOTED = re.compile(
 
 
 def trim(value: str) -> str:
-    """Without the white space and invisible characters at both ends."""
+    """Strip whitespace and invisible characters from both ends."""
     return value.strip(_BLANKS)
 
 
 def plain(value: str) -> str:
-    """Without the quotes around it, or without a remark after it (`a  # since May`)."""
+    """Strip surrounding quotes and a trailing comment (`a  # since May`)."""
     value = trim(value)
     quoted = _QUOTED.fullmatch(value)
     if quoted is not None:
@@ -113,19 +112,19 @@ def plain(value: str) -> str:
 
 
 def parts(value: str) -> list[str]:
-    """The entries of a list: `;`, `,` and white space separate them, in the wide forms of Chinese and Japanese too."""
+    """Split a list at `;`, `,` and whitespace, including their full-width Chinese and Japanese forms."""
     pieces = re.split(r"[;,、\s]+", unicodedata.normalize("NFKC", plain(value)))
     return [found for piece in pieces if (found := plain(piece))]
 
 
 def known_key(key: str, known: Iterable[str]) -> str | None:
-    """The key as it is spelled in `known`, whatever its letter case here."""
+    """Return the key as it is spelled in `known`, ignoring case, or None if it is unknown."""
     wanted = key.lower()
     return next((each for each in known if each.lower() == wanted), None)
 
 
 def nearest(key: str, known: Iterable[str]) -> str:
-    """ " (did you mean X?)" for a mistyped key; "" when none is close."""
+    """Return " (did you mean X?)" for a mistyped key, or "" if no known key is close."""
     from difflib import get_close_matches
 
     by_letters = {re.sub(r"[\W_]", "", each).lower(): each for each in known}
@@ -134,7 +133,7 @@ def nearest(key: str, known: Iterable[str]) -> str:
 
 
 def hidden() -> Parser:
-    """A password, which is never shown. Quotes around it are dropped; `#` and `//` in it begin no comment."""
+    """Return a parser for a password, which is never shown. Quotes are stripped; `#` and `//` start no comment."""
 
     def read(value: str) -> str:
         quoted = _QUOTED.fullmatch(value)
@@ -170,11 +169,11 @@ _UNITS: Final[Mapping[str, tuple[Mapping[str, int], int, str]]] = {
     "bytes": (_BYTES, 1, ", such as 1048576 or 1MiB"),
     "percent": ({"%": 1}, 1, ""),
 }
-"""Unit of a key → units that a value may name, the size of the key's own among them, examples."""
+"""Maps a key's unit to the suffixes that a value may have, the size of the key's own unit, and examples."""
 
 
 def integer(low: int, high: int, *, unit: str = "") -> Parser:
-    """A whole number within [low, high]; with a `unit`, values may name theirs: `48h`, `2d`, `64MiB`, `75%`."""
+    """Return a parser for an integer in [low, high]. With a `unit`, it accepts suffixes: `48h`, `64MiB`, `75%`."""
     units, own, examples = _UNITS.get(unit, ({}, 1, ""))
 
     def read(value: str) -> int:
@@ -202,28 +201,28 @@ def _integer(value: str, units: Mapping[str, int], own: int) -> int:
         raise ValueError(value)
     number = Fraction(found[1]) * factor / own
     if number.denominator != 1:
-        raise Unclear(f"that is {float(number):g}, no whole number")
+        raise Unclear(f"that is {float(number):g}, which is not a whole number")
     return int(number)
 
 
 def milliseconds(value: str) -> int:
-    """A duration with its unit: `1s`, `90 min`, `2d`. Raises `Unclear`."""
+    """Parse a duration with a unit, such as `1s`, `90 min` or `2d`, into milliseconds. Raises `Unclear`."""
     found = _NUMBER.fullmatch(value)
     factor = _MS.get(found[2].lower()) if found is not None else None
     if found is None or factor is None or found[1].startswith("-"):
-        raise Unclear(f"{value!r} is no duration such as 30s, 10m, 2h or 1d")
+        raise Unclear(f"{value!r} is not a duration such as 30s, 10m, 2h or 1d")
     return int(Fraction(found[1]) * factor)
 
 
 def hours() -> Parser:
-    """`04`, `04:00` or `04;16`: hours of the day."""
+    """Return a parser for hours of the day: `04`, `04:00` or `04;16`."""
 
     def read(value: str) -> tuple[int, ...]:
         found = set()
         for part in parts(value):
             hour = re.fullmatch(r"(\d{1,2})(?::(\d\d)(?::00)?)?", part)
             if hour is not None and hour[2] not in (None, "00"):
-                raise Unclear(f"{part} is no full hour")
+                raise Unclear(f"{part} is not on the hour")
             found.add(int(hour[1] if hour is not None else part))
         if not found or not all(0 <= hour <= 23 for hour in found):
             raise ValueError(value)
@@ -241,13 +240,13 @@ def boolean() -> Parser:
 
 
 def choice(kind: type[E]) -> Parser:
-    """One name of an enumeration; upper and lower case are the same."""
+    """Return a case-insensitive parser for the values of an enumeration."""
     by_name = {member.value.lower(): member for member in kind}
     return Parser(lambda value: by_name[value.lower()], " or ".join(member.value for member in kind))
 
 
 def text(pattern: str, allowed: str) -> Parser:
-    """Text of a pattern. Accents count as one letter each, however the editor stored them."""
+    """Return a parser for text that matches `pattern`, after Unicode normalization (NFC)."""
     compiled = re.compile(pattern)
 
     def read(value: str) -> str:
@@ -265,32 +264,32 @@ _VARIABLE = re.compile(r"\$\{([^}]*)\}|\$([A-Za-z_]\w*)", re.ASCII)
 
 
 def folder(default: str) -> Parser:
-    """A folder or file. Quotes around it are not part of its name; inside them, everything is."""
+    """Return a parser for a path. Surrounding quotes are stripped, and `#` or `//` inside them starts no comment."""
 
     def read(value: str) -> str:
         quoted = _QUOTED.fullmatch(value)
         name = plain(value)
         if not name:
-            raise Unclear(f"without this line it is {default}")
+            raise Unclear(f"omit this line to use {default}")
         if quoted is None and name != value:
-            raise Unclear("put the remark on a line of its own; a name that has # or // in it stands in quotes")
+            raise Unclear("put the comment on its own line, or quote a name that contains # or //")
         if quoted is None and (name[0] in "\"'“”„‘’" or name[-1] in "\"'“”‘’"):
             raise Unclear("one of the quotes is missing")
         if re.search(r"[\x00-\x1f]", name):
-            raise Unclear("it has control characters")
+            raise Unclear("it contains control characters")
         return name
 
     return Parser(read, "the path of a folder or file", literal=True)
 
 
 def expand(path: str, environment: Mapping[str, str]) -> str:
-    """A path with `$NAME`, `${NAME}` and Java's `${user.home}` replaced. Raises `Unclear` for one that is not set."""
+    """Expand `$NAME`, `${NAME}` and Java's `${user.home}` in a path. Raises `Unclear` if a variable is not set."""
 
     def value(found: re.Match[str]) -> str:
         name = found[1] if found[1] is not None else found[2]
         known = environment.get("HOME" if name == "user.home" else name)
         if not known:
-            raise Unclear(f"{found[0]} is not set where this process runs: write the path in full")
+            raise Unclear(f"{found[0]} is not set in this process's environment: write the path in full")
         return known
 
     return _VARIABLE.sub(value, path)
@@ -302,7 +301,7 @@ _HOST = re.compile(r"[\w.-]+|\[?[0-9A-Fa-f:.]+(?:%[\w.]+)?\]?")
 
 
 def address(value: str) -> tuple[str, int]:
-    """Host and port of `host:port`, split at the last colon, so that IPv6 hosts work. Raises `Unclear`."""
+    """Split `host:port` at the last colon, so that IPv6 hosts work. Raises `Unclear`."""
     host, colon, port = value.rpartition(":")
     if not colon or not _HOST.fullmatch(host) or not port.isdecimal() or not 0 <= int(port) <= 65535:
         raise Unclear(f"{value!r} is not host:port")
@@ -310,14 +309,14 @@ def address(value: str) -> tuple[str, int]:
 
 
 def name_servers(value: str) -> tuple[str, ...]:
-    """The addresses of a list, each once: `a:1;b:2`. A leading `http://`, as RocketMQ's clients take it, is dropped."""
+    """Parse an address list such as `a:1;b:2`, dropping duplicates and the `http://` that RocketMQ's clients accept."""
     return tuple(
         dict.fromkeys(re.sub(r"^http://([^/]*)/?$", r"\1", part, flags=re.IGNORECASE) for part in parts(value))
     )
 
 
 def address_list() -> Parser:
-    """`host:port;host:port`, empty allowed."""
+    """Return a parser for `host:port;host:port`. The list may be empty."""
 
     def read(value: str) -> tuple[str, ...]:
         found = name_servers(value)
@@ -333,7 +332,7 @@ def address_list() -> Parser:
 
 
 def networks() -> Parser:
-    """`10.0.0.7;10.1.0.0/16`, empty allowed: addresses and networks."""
+    """Return a parser for IP addresses and networks, such as `10.0.0.7;10.1.0.0/16`. The list may be empty."""
 
     def read(value: str) -> tuple[str, ...]:
         try:
@@ -348,13 +347,13 @@ _ORIGIN = re.compile(r"https?://[^/\s;,]+/?|null|\*", re.ASCII | re.IGNORECASE)
 
 
 def origins() -> Parser:
-    """Web pages' origins; `*` for all."""
+    """Return a parser for a list of web origins, where `*` means all."""
 
     def read(value: str) -> tuple[str, ...]:
         found = tuple(parts(value))
         for part in found:
             if not _ORIGIN.fullmatch(part):
-                raise Unclear(f"{part!r} is no origin")
+                raise Unclear(f"{part!r} is not a valid origin")
         return found
 
     return Parser(read, "http://host:port or https://host, several separated by ;, or *")
@@ -364,9 +363,9 @@ def origins() -> Parser:
 
 
 def moment(value: str, now: datetime) -> datetime:
-    """A time: `2026-12-18T12:00`, `2026/12/18 12:00`, `now`, `90m` (so long ago), milliseconds since 1970.
+    """Parse a time: `2026-12-18T12:00`, `2026/12/18 12:00`, `now`, `90m` (90 minutes ago) or Unix milliseconds.
 
-    Without a zone it is local time. Raises `Unclear` for what would be a guess, with what to write.
+    A time without a zone is local. Raises `Unclear`, with a suggestion, for an invalid or ambiguous value.
     """
     wanted = unicodedata.normalize("NFKC", plain(value)).lower()
     if wanted == "now":
@@ -382,7 +381,9 @@ def moment(value: str, now: datetime) -> datetime:
         if len(wanted) == 14:
             wanted = f"{wanted[:8]}T{wanted[8:]}"
         else:
-            raise Unclear(f"{value}: a number is the milliseconds since 1970, 13 digits; else write 2031-05-01T12:00")
+            raise Unclear(
+                f"{value}: a number must be milliseconds since 1970, with 13 digits; otherwise write 2031-05-01T12:00"
+            )
     if day := re.match(r"(\d{4})([-/.])(\d{1,2})\2(\d{1,2})(?!\d)", wanted):
         # mqadmin writes a # before the time, and a third colon before the milliseconds.
         time = re.sub(r"^[#\s]+", "t", wanted[day.end() :])
@@ -391,4 +392,4 @@ def moment(value: str, now: datetime) -> datetime:
     try:
         return datetime.fromisoformat(wanted.upper())
     except ValueError:
-        raise Unclear(f"{value}: a time like 2031-05-01T12:00 is needed, or now, or 90m for so long ago") from None
+        raise Unclear(f"{value}: expected a time like 2031-05-01T12:00, now, or 90m for 90 minutes ago") from None

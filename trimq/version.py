@@ -19,13 +19,13 @@ _DIGITS = 8
 
 @cache
 def full_version() -> str:
-    """For example `0.3.0+1a2b3c4d`; only the release number if the commit is unknown."""
+    """Return a version such as `0.3.0+1a2b3c4d`, or only the release number if the commit is unknown."""
     found = commit()
     return f"{VERSION}+{found}" if found else VERSION
 
 
 def commit(package: Path = _PACKAGE) -> str:
-    """The abbreviated commit, followed by `.dirty` if tracked files were modified. Empty if it is unknown."""
+    """Return the abbreviated commit, followed by `.dirty` if tracked files were modified, or "" if it is unknown."""
     stamp = package / "_commit.txt"  # filled in by the build and by `git archive`; a placeholder in a checkout
     recorded = stamp.read_text(encoding="ascii").strip() if stamp.exists() else "$"
     if recorded.startswith("$"):

@@ -1,4 +1,4 @@
-"""trimq without an event loop: the same names, with `with` and `for`, from plain threads.
+"""The client for synchronous code: the same names as in `trimq`, used with `with` and `for`.
 
     from trimq import blocking
 
@@ -9,11 +9,11 @@
                 with message:
                     ...
 
-One background thread runs the asynchronous client; each call is passed to it and waits for the result. So the
-guarantees are the same, any thread may use any object, and concurrent sends are batched. A call costs about a tenth of
-a millisecond: for tens of thousands of messages a second, use the asynchronous client.
+A background thread runs the asynchronous client, and each call waits for its result from that thread. The guarantees
+are the same, every object is thread-safe, and concurrent sends are batched. A call adds about 0.1 ms, so use the
+asynchronous client for tens of thousands of messages a second.
 
-Every call that waits takes `timeout`, in seconds. It limits the call, entering a `with` block, or each step of an
+Every call that waits takes a `timeout` in seconds. It limits the call, entering a `with` block, or each step of an
 iteration.
 """
 
@@ -135,7 +135,10 @@ def connect(
     secret: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
 ) -> AbstractContextManager[Client]:
-    """Open a client, with a thread of its own, for the length of the block; arguments as `trimq.connect`."""
+    """Open a blocking `Client`, with its own background thread, for the duration of a `with` block.
+
+    Takes the same arguments as `trimq.connect`.
+    """
     opening = asynchronous.connect(
         namesrv, default_timeout=default_timeout, client_id=client_id, trace=trace, user=user, secret=secret, tls=tls
     )
@@ -150,13 +153,14 @@ def _open(opening: AbstractAsyncContextManager[asynchronous.Client]) -> Iterator
 
 _shared: dict[tuple[int, str], Client] = {}
 _sharing: dict[int, threading.Lock] = {}
-"""Both by process: a fork copies clients without their threads, and may copy a lock that is held."""
+"""Both are keyed by process id, because a fork copies clients without their threads, and may copy a held lock."""
 
 
 def shared(namesrv: str | Sequence[str] | None = None, **connection: Unpack[ConnectOptions]) -> Client:
-    """This process's client for these arguments, opened by the first call and closed when Python ends.
+    """Return the process-wide client for these arguments, which are the same as for `connect`.
 
-    For code that has no place for a `with` block: views of Django or Flask, also in workers that were forked.
+    The first call opens the client, and it is closed when Python exits. Use this where a `with` block does not fit, as
+    in Django or Flask views. Call it at the point of use: a forked worker then gets its own client.
     """
     pid = os.getpid()
     key = (pid, repr((namesrv or asynchronous.default_namesrv(), sorted(connection.items()))))
@@ -164,6 +168,6 @@ def shared(namesrv: str | Sequence[str] | None = None, **connection: Unpack[Conn
         if key not in _shared:
             stack = ExitStack()
             _shared[key] = stack.enter_context(connect(namesrv, **connection))
-            # Left with an error, so that a consumer that a daemon thread has open is cancelled, not waited for.
-            atexit.register(stack.__exit__, RuntimeError, RuntimeError("Python ends"), None)
+            # Exit with an error, so that a consumer that is open in a daemon thread is cancelled, not waited for.
+            atexit.register(stack.__exit__, RuntimeError, RuntimeError("Python is exiting"), None)
         return _shared[key]

@@ -1,4 +1,4 @@
-"""The event loop thread behind `trimq.blocking`, and how other threads run calls in it."""
+"""The event loop thread of `trimq.blocking`, and the portal through which other threads call into it."""
 
 from __future__ import annotations
 
@@ -35,27 +35,27 @@ W = TypeVar("W")
 
 
 class Portal:
-    """Runs calls in the event loop's thread, and waits for them."""
+    """A handle that runs calls in the event loop's thread and waits for their results."""
 
     def __init__(self, portal: BlockingPortal) -> None:
         self.portal = portal
-        """For starting tasks without waiting."""
+        """The AnyIO portal, for starting tasks without waiting for them."""
         self._pid = os.getpid()
 
     @property
     def has_thread(self) -> bool:
-        """False in a forked process and while Python ends: waiting for the thread would hang."""
+        """False in a forked process and during interpreter shutdown, when waiting for the thread would hang."""
         return self._pid == os.getpid() and not sys.is_finalizing()
 
     def _check(self) -> None:
         if self._pid != os.getpid():
             raise BadRequest(
-                "this client was opened before the process forked, and its thread stayed behind",
+                "this client was opened before the process forked, and cannot be used in the child",
                 advice="connect in each process, or call blocking.shared() where a client is needed",
             )
 
     def call(self, work: Callable[[], Awaitable[T]], timeout: float | None = None) -> T:
-        """Await `work`. Raises `TimeoutError` when it takes longer than `timeout` seconds."""
+        """Await `work` in the event loop and return its result. Raise `TimeoutError` after `timeout` seconds."""
         self._check()
         if timeout is None:
             return self.portal.call(work)
@@ -67,7 +67,7 @@ class Portal:
         return self.portal.call(bounded)
 
     def act(self, work: Callable[[], T]) -> T:
-        """Call a plain function whose state belongs to the loop's thread."""
+        """Call a synchronous function in the event loop's thread, which owns its state."""
         self._check()
         return self.portal.call(work)
 
@@ -78,7 +78,10 @@ class Portal:
         timeout: float | None,
         call: str,
     ) -> AbstractContextManager[Any]:
-        """An `async with` block as a `with` block. `timeout` limits entering it; `call` names it in errors."""
+        """Wrap an async context manager as a synchronous one.
+
+        `timeout` limits entering it, and `call` names it in error messages.
+        """
         return Block(self._open(_entered_within(manager, timeout), wrap), call, "...")
 
     @contextmanager
@@ -93,7 +96,7 @@ class Portal:
                     stack.pop_all()
 
     def iterate(self, make: Callable[[], AsyncIterator[T]], timeout: float | None) -> Iterator[T]:
-        """The items of an asynchronous iterator, fetched one at a time. `timeout` applies to each."""
+        """Wrap an async iterator as a synchronous one. `timeout` applies to each item."""
         end = object()
         items = self.act(make)
 
@@ -117,24 +120,30 @@ async def _entered_within(manager: AbstractAsyncContextManager[T], timeout: floa
 
 
 def require_plain(handler: Callable[..., object]) -> None:
-    """Raises `BadRequest` for an async function or a generator."""
+    """Raise `BadRequest` if the handler is an async function or a generator."""
     refuse_generator(handler)
     if inspect.iscoroutinefunction(handler):
         raise BadRequest(
-            "the handler is an async function, which nobody would await", advice="write `def`, or use trimq.connect"
+            "the handler is an async function, which the blocking client cannot await",
+            advice="write `def`, or use trimq.connect",
         )
 
 
 def call_plain(handler: Callable[[T], object], message: T) -> None:
-    """Raises `TypeError` if the handler only wraps an async function, whose code has then not run."""
+    """Call a handler. Raise `TypeError` if it returns a coroutine, whose code would never run."""
     if inspect.iscoroutine(result := handler(message)):
         result.close()
-        raise TypeError("the handler returned a coroutine, which nobody would await: write `def`, or use trimq.connect")
+        raise TypeError(
+            "the handler returned a coroutine, which would never be awaited: write `def`, or use trimq.connect"
+        )
 
 
 @contextmanager
 def open_portal() -> Iterator[Portal]:
-    """An event loop in a thread, for the length of the block. AnyIO's own would wait for a thread that is gone."""
+    """Run an event loop in a thread for the duration of the block.
+
+    AnyIO's `start_blocking_portal` would hang on exit if the thread is gone, as it is after a fork.
+    """
     started: Future[BlockingPortal] = Future()
 
     async def serve() -> None:
@@ -145,7 +154,7 @@ def open_portal() -> Iterator[Portal]:
     def run() -> None:
         try:
             Context().run(anyio.run, serve)
-        except BaseException as error:  # once it has started, its callers get the errors
+        except BaseException as error:  # after startup, errors reach the portal's callers instead
             if not started.done():
                 started.set_exception(error)
 
@@ -158,6 +167,6 @@ def open_portal() -> Iterator[Portal]:
         failed = False
     finally:
         if portal.has_thread:
-            with suppress(RuntimeError):  # it has stopped by itself
+            with suppress(RuntimeError):  # the portal has already stopped
                 portal.portal.call(portal.portal.stop, failed)
             thread.join()

@@ -1,11 +1,11 @@
-"""Batches the acknowledgements of a pop consumer.
+"""Batching of a pop consumer's acknowledgements.
 
-`AckBatcher`: acknowledgements that are due at the same time travel in one request, and each caller still waits until
-its own is committed. The first caller of a batch sends it. A caller whose acknowledgement the response does not confirm
-sends it again by itself, which gives the exact result or error. That also covers a sender that is cancelled, and
-brokers whose response says nothing about single messages.
+`AckBatcher` sends concurrent acknowledgements in one request, while each caller still waits until its own is committed.
+The first caller of a batch sends it. If the response does not confirm a caller's acknowledgement, that caller resends
+it individually to get the exact result or error. This also covers a cancelled sender, and brokers whose response has no
+per-message results.
 
-`AckPipeline`: the same for callers that do not need the result. A task sends the batches, and the callers go on.
+`AckPipeline` serves callers that do not need the result. They continue while a background task sends the batches.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from trimq.wire.headers.pop import REJECTED_MAX, BatchAckResponse
 __all__ = ["ACK_GRACE_S", "AckBatcher", "AckPipeline"]
 
 ACK_GRACE_S: Final = 3.0
-"""The longest that an acknowledgement delays its caller's cancellation."""
+"""The longest time for which an acknowledgement delays its caller's cancellation."""
 LINGER_S: Final = 0.005
-"""The pause of a busy pipeline between two batches. A batch costs the brokers the same whatever its size."""
+"""The pause between two batches of a busy pipeline. A batch costs the brokers the same, whatever its size."""
 PIPELINED: Final = 2
-"""Requests in flight. Acknowledgements that arrive meanwhile form the next batch."""
+"""The maximum number of requests in flight. Acknowledgements that arrive meanwhile form the next batch."""
 PROBE_S: Final = 60.0
 """How long to send single acknowledgements to a replica group that does not confirm batches."""
 
@@ -48,7 +48,7 @@ class _PendingAcks:
 
 
 class AckBatcher:
-    """Serves one consumer group at one replica group."""
+    """A batcher for one consumer group's acknowledgements to one replica group."""
 
     def __init__(self, instance: Instance, replica_group: str, consumer_group: str) -> None:
         self._instance = instance
@@ -60,7 +60,10 @@ class AckBatcher:
         self._now = EventLoop().now
 
     async def confirm(self, topic: str, handle: Handle, deadline: float) -> bool:
-        """Acknowledge a message of the subscribed `topic` in a batch. False: send a single acknowledgement."""
+        """Acknowledge a message of the subscribed `topic` as part of a batch.
+
+        Return False if it was not confirmed. The caller must then acknowledge it individually.
+        """
         if self._now() < self._disabled_until:
             return False
         batch = self._open
@@ -85,7 +88,7 @@ class AckBatcher:
             self._open = None
 
     async def send(self, messages: Sequence[tuple[str, Handle]], deadline: float) -> set[int]:
-        """Acknowledge up to `REJECTED_MAX` messages in one request. Returns the indexes of those that are confirmed."""
+        """Acknowledge up to `REJECTED_MAX` messages in one request, and return the indexes of the confirmed ones."""
         if len(messages) < 2 or self._now() < self._disabled_until:
             return set()
         by_pop: dict[tuple[str, int, int, int, int], list[int]] = {}
@@ -129,7 +132,7 @@ class AckBatcher:
 
 
 class Lease(Protocol):
-    """A popped message, as `AckPipeline` sees it."""
+    """The part of a popped message that `AckPipeline` uses."""
 
     topic: str
     """The subscribed topic."""
@@ -137,21 +140,21 @@ class Lease(Protocol):
     done: bool
 
     async def ack_alone(self, deadline: float) -> None:
-        """Acknowledge it in a request of its own, and set `done` if that counts. Raises `TrimqError`."""
+        """Acknowledge the message in a separate request, and set `done` if it succeeds. Raises `TrimqError`."""
 
     def dequeued(self) -> None:
-        """The pipeline is finished with it, whatever the outcome."""
+        """Called when the pipeline has finished with the message, whatever the outcome."""
 
 
 class AckPipeline:
-    """Sends acknowledgements to one replica group in the background. An error is raised in the task group."""
+    """A background sender of acknowledgements to one replica group. Its errors are raised in the task group."""
 
     def __init__(self, batcher: AckBatcher, tasks: anyio.abc.TaskGroup, timeout_s: float) -> None:
         self._batcher = batcher
         self._tasks = tasks
         self._timeout_s = timeout_s
         self._queue: list[Lease] = []
-        """Not confirmed yet. Its head is the batch in flight."""
+        """The unconfirmed acknowledgements. Those at the front are the batch in flight."""
         self._progress: anyio.Event | None = None
         """Set after each batch. None while no task is sending."""
 

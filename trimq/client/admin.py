@@ -1,4 +1,4 @@
-"""The former home of `Admin` and its result types, which are now in `trimq.admin`."""
+"""Aliases for backward compatibility: `Admin` and its result types are defined in `trimq.admin`."""
 
 from trimq.admin.api import Admin
 from trimq.admin.consumers import Lag, QueueLag

@@ -1,10 +1,11 @@
-"""The queues that one member of a consumer group holds: acquiring and releasing them as its share changes.
+"""The queues assigned to one member of a consumer group, which it acquires and releases at each rebalance.
 
-Acquiring a queue fixes its first offset: the group's committed offset; else 0 for a queue that appeared after we
-subscribed, because nothing sent since then may be missed; else `start`. That offset is committed at once, even for an
-empty queue, so that a later owner or a restart does not choose again.
+Acquiring a queue determines its first offset. This is the group's committed offset, if there is one. Otherwise it is 0
+for a queue that appeared after the consumer subscribed, so that no new message is missed, and `start` for any other
+queue. The offset is committed immediately, even for an empty queue, so that a later owner or a restart does not choose
+again.
 
-Releasing a queue commits first and then unlocks it, so that the next owner starts where we stopped.
+Releasing a queue commits its offset before unlocking it, so that the next owner starts where this one stopped.
 """
 
 from __future__ import annotations
@@ -38,29 +39,29 @@ log = library_log(__name__)
 
 
 REBALANCE_S = 20.0
-"""RocketMQ's period; changes of members are told at once (code 40), so this only mends what was missed."""
+"""RocketMQ's rebalance interval. Brokers announce membership changes immediately (code 40), so this is a fallback."""
 
 
 INCOMPLETE_S = 1.0
-"""An assignment that could not be completed is tried again after this."""
+"""The delay before an incomplete rebalance is retried."""
 
 JOIN_S = 3.0
-"""How long subscribing waits for the first complete assignment before it lets the caller go on without."""
+"""How long subscribing waits for the first complete assignment before it returns anyway."""
 
 MISSING_S = 1.0
-"""How long it waits for a topic that nobody has: one that was just created is known by then."""
+"""How long subscribing waits for a missing topic. A topic that was just created has a route by then."""
 
 JOIN_RETRY_S = 0.1
 
 SETTLE_S = 10.0
-"""Letting go of an ordered queue waits so long for the handler that has one of its messages."""
+"""How long releasing an ordered queue waits for the handler that is processing one of its messages."""
 
 FLUSH_S = 3.0
-"""How long the last commit may take."""
+"""The timeout of the final commit."""
 
 
 class Assignment:
-    """See the module docstring. `join`, then `run`; at the end `leave`."""
+    """The queues that one member holds. Call `discover`, `join` and `run`, and finally `leave`."""
 
     def __init__(
         self,
@@ -73,11 +74,11 @@ class Assignment:
     ) -> None:
         group = options.group
         self.topics: dict[str, Filter] = dict(options.topics)
-        """The topics to read, with the group's retry topic. Broadcast members find redriven dead letters there."""
+        """The topics to read, including the group's retry topic, where broadcast members get redriven dead letters."""
         self.retry_topic = retry_topic(group)
         self.topics[self.retry_topic] = Tag()
         self.readers = readers
-        """Of the queues that are held."""
+        """The readers of the assigned queues."""
         self._instance = instance
         self._api = BrokerApi(instance)
         self._group = group
@@ -89,16 +90,17 @@ class Assignment:
         self._changed = changed
         self._known_at_start: frozenset[Queue] = frozenset()
         self._joined_ms: dict[str, int] = {}
-        """When the first assignment of a topic was there. A queue that is taken up later begins there if `start` says
-        "the end": what was sent since is for this group."""
+        """The time of each topic's first assignment. With `Start.LAST`, a queue that is acquired later starts at this
+        time, so that the group gets everything sent since.
+        """
         self._refusals: dict[Queue, Refusals] = {}
         self._skipped: set[str] = set()
-        """Topics of which the log has said that the group begins behind their messages."""
+        """The topics for which the warning about skipping existing messages was logged."""
         self._one_at_a_time = anyio.Lock()
-        """Held by whoever rebalances."""
+        """Held during a rebalance."""
         self._shares = Shares(instance, self._api, group, options.allocation, everything=options.broadcast)
         self._released: dict[Queue, int | None] = {}
-        """The identities of the queues whose last offsets are being stored."""
+        """The uids of released queues whose final offsets are being stored."""
         self._offsets = OffsetStore(self._api, group, self.consumed, self._uid_of)
         path = options.offsets_file
         self._local = LocalOffsets(Path(path), group, self.consumed, self._uid_of) if path is not None else None
@@ -109,7 +111,7 @@ class Assignment:
         self._ended.set()
 
     def consumed(self) -> dict[Queue, int]:
-        """Per held queue: everything below is finished."""
+        """Return, for each assigned queue, the offset below which all messages are finished."""
         return {queue: reader.process.commit_offset for queue, reader in self.readers.items()}
 
     def _uid_of(self, queue: Queue) -> int | None:
@@ -117,14 +119,14 @@ class Assignment:
         return self._released.get(queue) if reader is None else reader.uid
 
     def rebalance_soon(self) -> None:
-        """Something changed: members, routes or locks."""
+        """Request a rebalance, because the members, routes or locks have changed."""
         self._rebalance_now.set()
 
     async def discover(self) -> None:
-        """Before joining: note which queues are there already, and have a missing topic created where that is allowed.
+        """Record which queues exist before joining, and create missing topics where that is allowed.
 
-        Raises `NoRoute` when no name server answers, `BadRequest` for a filter that the brokers cannot evaluate and for
-        an offsets file that is none.
+        Raises `NoRoute` if no name server responds, and `BadRequest` for an invalid offsets file or a filter that the
+        brokers cannot evaluate.
         """
         for topic in self.topics:
             self._instance.routes.want(topic)
@@ -141,18 +143,18 @@ class Assignment:
         self._known_at_start = frozenset(queue for route in routes if route is not None for queue in route.read_queues)
 
     async def join(self) -> None:
-        """Get the first assignment: what is sent after this returns will be delivered.
+        """Wait for the first assignment. Messages that are sent after this returns will be delivered.
 
-        Ends after three seconds at the latest, also without a complete one (the topic may not exist yet).
+        Returns after at most three seconds even if the assignment is incomplete, since the topic may not exist yet.
         """
         with anyio.move_on_after(JOIN_S):
             await self._join()
         self._joined_ms = dict.fromkeys(self.topics, self._instance.clock.wall_ms())
 
     async def add(self, topic: str, wanted: Filter, since_ms: int | None = None) -> None:
-        """Read another topic from the next rebalance on. Raises as `discover`.
+        """Add a topic, which is read from the next rebalance on. Raises the same errors as `discover`.
 
-        `since_ms`: it matches a pattern to which the group has subscribed since then.
+        For a topic that matches a pattern, `since_ms` is the time at which the group subscribed to the pattern.
         """
         self._instance.routes.want(topic)
         try:
@@ -167,13 +169,13 @@ class Assignment:
         self.topics[topic] = wanted
 
     def remove(self, topic: str) -> None:
-        """Let go of a topic in the next rebalance."""
+        """Remove a topic. Its queues are released in the next rebalance."""
         del self.topics[topic]
         self._joined_ms.pop(topic, None)
         self._instance.routes.unwant(topic)
 
     async def rejoin(self) -> None:
-        """As `join`, after `add` or `remove`; what is held of other topics goes on."""
+        """Like `join`, for use after `add` or `remove`. Queues of other topics are not interrupted."""
         with anyio.move_on_after(JOIN_S):
             await self._join()
         for topic in self.topics:
@@ -183,7 +185,7 @@ class Assignment:
         patience = anyio.current_time() + MISSING_S
         await self._instance.beat()
         for topic in self._missing():
-            await self._instance.routes.refresh(topic)  # the leaders have made the group's retry topic by now
+            await self._instance.routes.refresh(topic)  # the leaders have created the group's retry topic by now
         while not await self._rebalance():
             missing = self._missing()
             if self._broadcast and missing == [self.retry_topic]:
@@ -202,7 +204,7 @@ class Assignment:
         *beside: Callable[[], Coroutine[None, None, None]],
         task_status: anyio.abc.TaskStatus[None] = anyio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Keep assigned, committed and locked until cancelled, or until `leave`, which ends what runs `beside` too."""
+        """Rebalance, commit and renew locks until cancelled or until `leave`. The `beside` tasks run as long."""
         self._ended = anyio.Event()
         try:
             with self._scope:
@@ -220,14 +222,14 @@ class Assignment:
             self._ended.set()
 
     async def commit(self) -> None:
-        """Commit now what is finished."""
+        """Commit the current offsets now."""
         if self._local is not None:
             await self._local.flush()
         elif not self._broadcast:
             await self._offsets.flush()
 
     def reset(self, offsets: Mapping[Queue, int]) -> None:
-        """The brokers set these offsets for the group: go on from there in the queues that are held."""
+        """Seek the assigned queues to the offsets to which the brokers have reset the group."""
         moved = {queue: offset for queue, offset in offsets.items() if queue in self.readers}
         for queue, offset in moved.items():
             self._offsets.assume(queue, offset)
@@ -236,13 +238,14 @@ class Assignment:
             log.info("offsets reset", extra={"group": self._group, "queues": len(moved)})
 
     async def leave(self) -> None:
-        """Commit, give locks back, hold nothing; nothing is taken up any more."""
+        """Stop rebalancing, commit the offsets, and release all queues and locks."""
         self._scope.cancel()
         with anyio.move_on_after(2 * FLUSH_S + SETTLE_S, shield=True):
             await self._ended.wait()
             await self._let_go(tuple(self.readers))
             if self._ordered:
-                await self._locks.give_back(self._locks.held)  # taken, and not read yet when we were told to leave
+                # locks that were acquired for queues without a reader yet
+                await self._locks.give_back(self._locks.held)
 
     def forget_topics(self) -> None:
         """Undo `discover`."""
@@ -262,7 +265,7 @@ class Assignment:
                 log.warning("rebalance failed", extra={"group": self._group, "error": error})
 
     async def _rebalance(self) -> bool:
-        """Take up and let go; returns whether the assignment is complete."""
+        """Acquire and release queues, and return whether the assignment is complete."""
         async with self._one_at_a_time:
             return await self._rebalance_alone()
 
@@ -280,7 +283,7 @@ class Assignment:
         return change.complete and len(taken) == len(change.gained)
 
     async def _take_up_all(self, queues: Iterable[Queue]) -> list[Queue]:
-        """Side by side: many queues take no longer than one, and one whose leader is gone holds up no other."""
+        """Acquire queues concurrently, so that one without a leader does not delay the others."""
         taken: list[Queue] = []
         limiter = anyio.CapacityLimiter(PARALLEL)
 
@@ -299,7 +302,7 @@ class Assignment:
             offset = await self._first_offset(queue)
         except TrimqError as error:
             level = self._refusals.setdefault(queue, Refusals()).level(error)
-            log.log(level, "queue not taken up yet", extra={"queue": str(queue), "error": error})
+            log.log(level, "cannot acquire queue yet", extra={"queue": str(queue), "error": error})
             return False
         self._refusals.pop(queue, None)
         wanted = self.topics.get(queue.topic)
@@ -325,14 +328,14 @@ class Assignment:
             return 0
         chosen = await self._start_of(queue)
         offset = chosen if subscribed_from is None else min(chosen, subscribed_from)
-        if not provisional:  # else there is nobody to commit it; the offset store does when there is
+        if not provisional:  # without a leader it cannot be committed now; the offset store commits it later
             await self._api.commit(self._group, queue, offset)
             self._offsets.assume(queue, offset)
         if 0 < offset == chosen and self._start is Start.LAST and queue.topic not in self._skipped:
             self._skipped.add(queue.topic)
             log.warning(
-                "a new consumer group begins behind the messages that are there, unless it starts at Start.FIRST;"
-                " to get them now: trimq group reset %s %s --to first",
+                "a new consumer group skips existing messages unless it starts at Start.FIRST; to receive them "
+                "now, run: trimq group reset %s %s --to first",
                 self._group,
                 queue.topic,
             )
@@ -348,7 +351,7 @@ class Assignment:
         return await self._api.offset_of(queue, start)
 
     async def _let_go(self, queues: tuple[Queue, ...]) -> None:
-        """Done to its end once begun: a queue that is half let go would stay locked for a minute."""
+        """Release queues. This is shielded, because a partly released queue would stay locked for a minute."""
         with anyio.CancelScope(shield=True):
             if self._ordered:
                 await self._settle(queues)
@@ -356,7 +359,7 @@ class Assignment:
                 await self._hand_over(queues)
 
     async def _settle(self, queues: tuple[Queue, ...]) -> None:
-        """Strict order: who reads a queue next begins when our handler has ended, and behind what it has done."""
+        """Wait for the queues' running handlers, so that in strict order the next owner starts after their work."""
         readers = [self.readers[queue] for queue in queues if queue in self.readers]
         with anyio.move_on_after(SETTLE_S):
             async with anyio.create_task_group() as tasks:
@@ -370,7 +373,7 @@ class Assignment:
         for queue in queues:
             reader = self.readers.pop(queue, None)
             if reader is None:
-                continue  # lost to somebody and to the locks at the same time
+                continue  # already released: a rebalance and a lost lock coincided
             consumed[queue], self._released[queue] = reader.process.commit_offset, reader.uid
             if not self._sink.is_settled(reader.holding):
                 busy.append(queue)
@@ -384,7 +387,10 @@ class Assignment:
             self._released.pop(queue, None)
         if self._ordered:
             for queue in busy:
-                log.warning("handler does not end, its queue stays locked for a while", extra={"queue": str(queue)})
+                log.warning(
+                    "handler has not finished, its queue stays locked until the lock expires",
+                    extra={"queue": str(queue)},
+                )
                 self._locks.forget(queue)
             await self._locks.give_back(consumed)
 
@@ -397,7 +403,7 @@ class Assignment:
         self._changed(Rebalance(gained, lost, held))
 
     async def _keep_locks(self) -> None:
-        """Renew the locks every 20 s, more often while that fails; a queue whose lock was lost is let go at once."""
+        """Renew the locks every 20 s, or more often after a failure. Release any queue whose lock was lost."""
         pause = LOCK_RENEW_S / 2
         while True:
             await anyio.sleep(pause)
@@ -406,7 +412,7 @@ class Assignment:
             pause = LOCK_RENEW_S if all(self._locks.is_fresh(queue) for queue in queues) else INCOMPLETE_S
             lost = frozenset(queue for queue in queues if queue in self.readers and not self._locks.trusted(queue))
             if lost:
-                log.warning("locks lost", extra={"group": self._group, "queues": len(lost)})
+                log.warning("queue locks lost", extra={"group": self._group, "queues": len(lost)})
                 await self._let_go(tuple(sorted(lost)))
                 self._notify(frozenset(), lost)
                 self.rebalance_soon()

@@ -1,4 +1,4 @@
-"""`EventLoop` under asyncio. AnyIO's event, clock and deadline would be a third of what a send costs."""
+"""`EventLoop` for asyncio. Using AnyIO's event, clock and deadline would be a third of the cost of a send."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class _FutureSleeper:
         self._future = loop.create_future()
 
     def set(self) -> None:
-        if not self._future.done():  # cancelled with its task, which has not run yet
+        if not self._future.done():  # the future may be cancelled while its task has not run yet
             self._future.set_result(None)
 
     def wait(self) -> Awaitable[object]:

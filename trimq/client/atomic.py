@@ -1,4 +1,4 @@
-"""Chooses the replica group and the queues of an atomic send, which is one entry of one log."""
+"""Selection of the replica group and queues for an atomic send, which must be one entry in one log."""
 
 from __future__ import annotations
 
@@ -15,14 +15,17 @@ from trimq.message.names import LOGICAL_GROUP
 __all__ = ["MOVE_PAUSE_S", "place_atomic", "refresh_routes"]
 
 MOVE_PAUSE_S = 0.1
-"""The time that name servers get to learn of a move, before a route is requested again."""
+"""The delay before a route is refreshed, which gives the name servers time to learn of a move."""
 _REFRESHES_MAX = 5
 
 
 async def place_atomic(
     routes: Routes, partitioners: Partitioners, messages: Sequence[Message]
 ) -> tuple[str, list[Queue]]:
-    """The replica group, and the queue of each message. Raises `BadRequest` if no group has them all, or `NoRoute`."""
+    """Return the replica group for an atomic send, and the queue for each message.
+
+    Raises `BadRequest` if no replica group has all the queues, or `NoRoute`.
+    """
     refreshes = 0
     while True:
         chosen = [(await partitioners.find(message.topic)).choose(message) for message in messages]
@@ -35,15 +38,16 @@ async def place_atomic(
             return group, list(filter(None, queues))
         if refreshes == _REFRESHES_MAX:
             raise BadRequest(
-                f"the logical queue for message {queues.index(None) + 1} is not in {group}, as the others are",
-                advice="an atomic send needs all its queues in one replica group: `trimq topic move`",
+                f"the logical queue for message {queues.index(None) + 1} is not in replica group {group} with the "
+                "others",
+                advice="an atomic send needs all its queues in one replica group: use `trimq topic move`",
             )
         refreshes += 1
         await refresh_routes(routes, chosen)
 
 
 async def refresh_routes(routes: Routes, queues: Sequence[Queue]) -> None:
-    """Some of these queues may have moved."""
+    """Pause, then refresh the routes of any logical queues among these, which may have moved."""
     await anyio.sleep(MOVE_PAUSE_S)
     for topic in sorted({queue.topic for queue in queues if queue.group == LOGICAL_GROUP}):
         await routes.refresh(topic)
@@ -52,7 +56,10 @@ async def refresh_routes(routes: Routes, queues: Sequence[Queue]) -> None:
 def _replica_group(
     routes: Routes, partitioners: Partitioners, messages: Sequence[Message], chosen: Sequence[Queue]
 ) -> str:
-    """A retry goes where the first attempt may be stored. Else the message with the least choice decides."""
+    """Choose the replica group.
+
+    A retry goes where the first attempt may be stored. Otherwise the most constrained message decides.
+    """
     for message in messages:
         if message._sent_to is not None:
             moves = message._sent_to.group == LOGICAL_GROUP
@@ -71,7 +78,10 @@ def _replica_group(
 
 
 def _within(routes: Routes, partitioners: Partitioners, message: Message, chosen: Queue, group: str) -> Queue | None:
-    """The message's queue in a replica group. On a logical topic an order key keeps the queue that it has in `send`."""
+    """Return the message's queue in a replica group, or None if it has none there.
+
+    On a topic with logical queues, an order key keeps the queue that `send` would give it.
+    """
     partitioner = partitioners.known[message.topic]
     if chosen.group != LOGICAL_GROUP:
         return partitioner.within(message, group)

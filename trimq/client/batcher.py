@@ -1,24 +1,28 @@
-"""An accumulator: the order of everything that one producer sends to one replica group.
+"""The accumulator, which batches, orders and retries everything that one producer sends to one replica group.
 
-The promise of "stored once" rests on two facts that this class keeps. Requests are numbered in the order in which
-they are sealed, and whatever may have been stored is sent again exactly as it was, to the same queue, oldest first
-(go-back-N). So the broker can tell a repetition from news by `(first, count)` alone, and remembers per producer only
-what is not settled yet: the *floor* in every request says below which number nothing will ever be repeated.
+Deduplication relies on two invariants. Requests are numbered in the order in which they are sealed. A request that may
+have been stored is resent unchanged, to the same queue, oldest first (go-back-N). The broker can therefore recognize a
+retry by `(first, count)` alone. Each request also carries a *floor*, the sequence below which nothing will be resent,
+so the broker only has to remember a producer's unsettled requests.
 
-Three states of a sealed request matter: *settled* (answered for good, or given up), *certain* (every transmission was
-refused, so nothing of it is stored) and, between them, *doubtful*. Certain requests at the young end are taken apart
-again: their numbers were never used, so their messages may be regrouped or go elsewhere. Doubtful ones stay as they
-are.
+A sealed request is in one of three states:
 
-Batching has no timer. A message goes out at once when its queue has nothing in flight; whatever queues up meanwhile
-goes together when the answer comes. So a quiet producer has the latency of one request, a busy one the cost of a
-batch.
+- *settled*: it has a final response, or was abandoned.
+- *certain*: every transmission was rejected, so none of it is stored.
+- *doubtful*: it may have been stored.
 
-Sans-I/O: `put` takes messages in, `next_request` says what to transmit now, `responded`, `refused` and `link_lost` say
-what came of it. The driver is `trimq.client.sender`.
+The newest requests are unsealed again if they are certain. Their sequences were never used, so their messages can be
+regrouped or sent elsewhere. Doubtful requests never change.
 
-A broker that is not ours ignores the numbers and answers out of order; `sequenced=False` keeps one request per queue in
-flight, which is the only way to keep its order.
+Batching uses no timer. A message is sent immediately if its queue has nothing in flight, and the messages that
+accumulate meanwhile are sent together when the response arrives. An idle producer thus has the latency of one request,
+and a busy one the efficiency of batches.
+
+The module is sans-I/O. `put` adds messages, `next_request` returns what to transmit, and `responded`, `refused` and
+`restart` report the results. `trimq.client.sender` drives it.
+
+RocketMQ's brokers ignore the sequences and respond out of order. For them, `sequenced=False` allows only one request in
+flight per queue, which is the only way to preserve the order.
 """
 
 from __future__ import annotations
@@ -51,34 +55,35 @@ __all__ = [
 ]
 
 REQUESTS_MAX = 64
-"""Unsettled requests per accumulator: what a broker has to remember per producer, and what a failover repeats."""
+"""The limit on unsettled requests per accumulator. It bounds a broker's state per producer, and a failover's resends.
+"""
 
 BATCH_BYTES_MAX = 256 * 1024
-"""An automatic batch closes here. Far below the 1 MiB at which an entry of the log closes, so several fit into one."""
+"""The size limit of an automatic batch. Several fit into one log entry, which closes at 1 MiB."""
 
 BATCH_COUNT_MAX = 128
-"""Messages in an automatic batch. Larger ones cost less each; smaller ones keep client and broker busy at once."""
+"""The message limit of an automatic batch. Larger batches are cheaper; smaller ones overlap client and broker work."""
 
 
 class StreamOrigin(Protocol):
-    """Where a message came from that nobody waits for by itself."""
+    """A stream whose messages are not awaited individually."""
 
     def _settled(self, slot: Slot) -> None:
-        """This message has its outcome."""
+        """Called when the message's outcome is known."""
         ...
 
 
 @dataclass(slots=True)
 class StoredBatch:
-    """What a broker said of a request that it stored.
+    """A broker's response to a request that it stored.
 
-    Whoever waits for a message makes its receipt of this, when he wakes: many receipts made at once set off a garbage
-    collection.
+    Each waiter builds its own receipt from this when it wakes, because creating many receipts at once would trigger a
+    garbage collection.
     """
 
     queue: Queue
     first: int
-    """Offset of the first message; -1 when it is not known, and then of all."""
+    """The offset of the first message, or -1 if the offsets are unknown."""
     status: SendStatus
     duplicate: bool
     at: datetime
@@ -87,7 +92,7 @@ class StoredBatch:
     recall_handle: str = ""
 
     def receipt(self, slot: Slot) -> Receipt:
-        """Of the message in this slot."""
+        """Return the receipt for the message in `slot`."""
         place = slot.place
         return Receipt(
             slot.message.message.id,
@@ -103,50 +108,50 @@ class StoredBatch:
 
 
 class Slot(Struct, eq=False):
-    """One message on its way: from `put` until its outcome is known."""
+    """The state of one message, from `put` until its outcome is known."""
 
     message: Outgoing
     queue: Queue
     sink: Callable[[Slot], None]
-    """Told once, when the outcome is known."""
+    """Called once, when the outcome is known."""
     pinned: bool = False
-    """It must go to this queue: an order key, an explicit choice, or an earlier attempt that may have been
-    stored."""
+    """True if it must go to this queue: it has a key or an explicit queue, or an earlier attempt may be stored."""
     explicit: bool = False
-    """The caller or an earlier attempt chose its queue, so a new route does not change it."""
+    """True if the caller or an earlier attempt chose the queue, so that a new route does not change it."""
     number: int = 0
-    """Its place among the messages that entered the producer."""
+    """Its position in the order in which the producer admitted messages."""
     again: bool = False
-    """It was sent before: the broker must look its id up before storing."""
+    """True if it was sent before, so that the broker must look up its id before storing it."""
     deadline: float = inf
-    """When the producer gives it up, on the event loop's clock."""
+    """The time at which the producer abandons it, on the event loop's clock."""
     began: float = 0.0
-    """When the application handed it over, on the event loop's clock; kept where sends are traced."""
+    """The time at which the application submitted it, on the event loop's clock. Only set when tracing."""
     bounded: bool = False
-    """The deadline is the caller's own."""
+    """True if the deadline comes from the caller's cancel scope."""
     bundle: tuple[Slot, ...] | None = None
-    """The slots of one explicit batch: they stay together, all or none."""
+    """All slots of its explicit batch, which are stored together or not at all."""
     target: Queue | None = None
-    """Of an atomic send: the queue that this message is for; `queue` only keeps the bundle together then."""
+    """In an atomic send, the message's real queue. `queue` then only keeps the bundle together."""
     refused_by: tuple[str, ...] = ()
-    """Replica groups that do not take messages of this topic."""
+    """The replica groups that have rejected the message's topic."""
     request: SealedBatch | None = None
     place: int = 0
-    """Its place in the request that was stored."""
+    """Its index in the request that was stored."""
     outcome: StoredBatch | TrimqError | None = None
     entered: bool = False
-    """It is in an accumulator, and counts as in hand."""
+    """True once it has entered an accumulator, and counts as in flight."""
     entry: anyio.Event | None = None
-    """For a stream: set when it enters an accumulator, or ends before."""
+    """For a stream, an event that is set when it enters an accumulator or fails before that."""
     event: Waitable | None = None
-    """For the sink: who waits for this message alone."""
+    """The event on which the caller waits for this message. The sink sets it."""
     stream: StreamOrigin | None = None
-    """For the sink: the stream that this message was sent through."""
+    """The stream that the message was sent through. The sink notifies it."""
 
     def settle(self, outcome: StoredBatch | TrimqError) -> None:
-        """Note the outcome and tell the sink. A second outcome is ignored: the first one was told already.
+        """Record the outcome and call the sink. A second outcome is ignored.
 
-        Request and bundle hold the slot, too: let go of them, or the message stays in memory until a collection.
+        The request and bundle refer back to the slot. Those cycles are broken here, or the message would stay in memory
+        until a garbage collection.
         """
         if self.outcome is None:
             self.outcome = outcome
@@ -155,7 +160,7 @@ class Slot(Struct, eq=False):
 
 
 class SealedBatch:
-    """A sealed run of messages for one queue; it goes over the wire as it is, however often."""
+    """A sealed run of messages for one queue. Every transmission sends it unchanged."""
 
     __slots__ = (
         "attempts",
@@ -177,34 +182,34 @@ class SealedBatch:
         self.queue = queue
         self.slots = slots
         self.first = first
-        """Sequence of its first message."""
+        """The sequence of its first message."""
         self.first_deadline = min([slot.deadline for slot in slots])
         self.live = len(slots)
-        """Slots that someone still waits for."""
+        """The number of slots that have not been abandoned."""
         self.in_flight = 0
-        """Transmissions without an answer; those of a lost connection are never answered and stay counted."""
+        """The number of transmissions without a response. Those on a lost connection stay counted forever."""
         self.epoch = -1
-        """The accumulator's epoch of its newest transmission."""
+        """The accumulator's epoch at its latest transmission."""
         self.attempts = 0
-        """Transmissions so far."""
+        """The number of transmissions so far."""
         self.doubtful = False
-        """The broker itself said that it does not know."""
+        """True if a broker reported that the outcome is unknown."""
         self.interrupted = False
-        """A connection was lost or abandoned before it answered a transmission."""
+        """True if a connection was lost or abandoned while a transmission was in flight."""
         self.settled = False
         self.hole = False
-        """Settled without being stored for sure: its numbers are missing at the broker until the floor covers them."""
+        """True if it was settled but may not be stored. The broker lacks its sequences until the floor passes them."""
         self.body: bytes | None = None
-        """Its encoded body, kept for repetitions."""
+        """The encoded body, cached for retries."""
 
     @property
     def end(self) -> int:
-        """One past the sequence of its last message."""
+        """The sequence after that of its last message."""
         return self.first + len(self.slots)
 
     @property
     def certain(self) -> bool:
-        """Surely not stored: every transmission was refused, or there was none."""
+        """True if it is definitely not stored: every transmission was rejected, or there was none."""
         return self.in_flight == 0 and not self.doubtful
 
     @property
@@ -213,19 +218,19 @@ class SealedBatch:
 
     @property
     def atomic(self) -> bool:
-        """Messages of several topics, stored as one entry."""
+        """True for an atomic send, whose messages for several topics are stored as one entry."""
         return self.slots[0].target is not None
 
 
 class GivenUp(Enum):
-    """What is known of a message that nobody waits for any more."""
+    """The outcome of a message that was abandoned."""
 
     NOT_STORED = "not stored"
     UNKNOWN = "unknown"
 
 
 class Accumulator:
-    """Messages of one producer for one replica group: queued, sealed, repeated, settled. See the module docstring."""
+    """One producer's waiting and unsettled messages for one replica group. See the module docstring."""
 
     def __init__(
         self, group: str, *, sequenced: bool = True, batching: bool = True, window: int = REQUESTS_MAX
@@ -235,7 +240,7 @@ class Accumulator:
         self.batching = batching
         self.window = window
         self.epoch = 0
-        """Counts new beginnings: a transmission belongs to the epoch in which it was made."""
+        """The number of restarts. Each transmission belongs to the epoch in which it was made."""
         self._waiting: dict[Queue, deque[Slot]] = {}
         self._waiting_count = 0
         self._unsettled: deque[SealedBatch] = deque()
@@ -243,50 +248,50 @@ class Accumulator:
         self._cursor = 0
         self._busy: dict[Queue, int] = {}
 
-    # What the driver asks
+    # State, for the sender
 
     @property
     def idle(self) -> bool:
-        """Nothing waits and nothing is unsettled."""
+        """True if no message is waiting and no request is unsettled."""
         return not self._unsettled and not self._waiting_count
 
     @property
     def busy(self) -> bool:
-        """Something is unsettled."""
+        """True if any request is unsettled."""
         return bool(self._unsettled)
 
     @property
     def due(self) -> bool:
-        """Something waits to be transmitted, now or after an answer."""
+        """True if there is something to transmit, now or after a response."""
         return self._waiting_count > 0 or self._cursor < len(self._unsettled)
 
     @property
     def floor(self) -> int:
-        """Every sequence below it is settled."""
+        """The sequence below which everything is settled."""
         return self._unsettled[0].first if self._unsettled else self._next
 
     @property
     def in_flight(self) -> int:
-        """Requests that were transmitted in this epoch and have no answer."""
+        """The number of requests that were transmitted in this epoch and have no response."""
         return sum(1 for request in self._unsettled if request.epoch == self.epoch and request.in_flight)
 
     @property
     def unsettled(self) -> tuple[SealedBatch, ...]:
-        """Sealed and not settled, oldest first."""
+        """The requests that are sealed but not settled, oldest first."""
         return tuple(self._unsettled)
 
     @property
     def waiting(self) -> int:
-        """Messages that are in no request yet."""
+        """The number of messages that are not in a request yet."""
         return self._waiting_count
 
     @property
     def queues(self) -> list[Queue]:
-        """The queues with messages that wait or are unsettled."""
+        """The queues that have waiting or unsettled messages."""
         return [*self._waiting, *self._busy]
 
     def expired(self, now: float) -> list[Slot]:
-        """Messages whose deadline has passed and that have no outcome yet; of an explicit batch the first only."""
+        """Return the unsettled messages whose deadline has passed. An explicit batch is represented by its first."""
         late: list[Slot] = []
         for waiting in self._waiting.values():
             late += [slot for slot in waiting if slot.deadline <= now]
@@ -296,13 +301,13 @@ class Accumulator:
         return [slot for slot in late if slot.bundle is None or slot.bundle[0] is slot]
 
     def everything(self) -> list[Slot]:
-        """All messages without an outcome; of an explicit batch the first only."""
+        """Return all unsettled messages. An explicit batch is represented by its first."""
         return self.expired(inf)
 
-    # Messages in
+    # Adding and removing messages
 
     def put(self, slot: Slot) -> None:
-        """Queue a message behind those of the same queue."""
+        """Append a message to the waiting messages of its queue."""
         waiting = self._waiting.get(slot.queue)
         if waiting is None:
             waiting = self._waiting[slot.queue] = deque()
@@ -310,13 +315,13 @@ class Accumulator:
         self._waiting_count += 1
 
     def put_first(self, slots: Iterable[Slot]) -> None:
-        """Queue messages again, before all others of their queues, in their order."""
+        """Put messages back at the front of their queues, preserving their order."""
         for slot in reversed(list(slots)):
             self._waiting.setdefault(slot.queue, deque()).appendleft(slot)
             self._waiting_count += 1
 
     def take_unpinned(self) -> list[Slot]:
-        """Remove and return the messages that may go to any queue: this replica group is unhealthy."""
+        """Remove and return the waiting messages that may go to any queue. Used if the replica group is unhealthy."""
         taken: list[Slot] = []
         for queue in list(self._waiting):
             slots = self._waiting[queue]
@@ -327,9 +332,9 @@ class Accumulator:
         return taken
 
     def give_up(self, slot: Slot) -> GivenUp:
-        """Nobody waits for this message (or this explicit batch) any more.
+        """Abandon a message or an explicit batch, and return whether it may have been stored.
 
-        It is not sent again, unless others still need the request that it travels in.
+        It is not resent, unless other messages in its request are still awaited.
         """
         gone = slot.bundle or (slot,)
         request = slot.request
@@ -347,10 +352,10 @@ class Accumulator:
         self._settle(request, hole=True)
         return GivenUp.NOT_STORED if certain else GivenUp.UNKNOWN
 
-    # Requests out
+    # Requests
 
     def next_request(self) -> SealedBatch | None:
-        """The request to transmit now, or None when nothing may go until an answer or another message comes."""
+        """Return the next request to transmit, or None if nothing can be sent until a response or message arrives."""
         request = self._repetition() or self._seal()
         if request is not None:
             request.epoch = self.epoch
@@ -359,10 +364,10 @@ class Accumulator:
         return request
 
     def _repetition(self) -> SealedBatch | None:
-        """The oldest request that is due again, or None.
+        """Return the oldest request that must be resent, or None.
 
-        In a sequenced accumulator nothing passes a hole: only once everything before it is settled does the floor cover
-        it.
+        In a sequenced accumulator nothing is sent past a hole, because the floor only covers the hole once everything
+        before it is settled.
         """
         unsettled = self._unsettled
         while self._cursor < len(unsettled):
@@ -375,9 +380,9 @@ class Accumulator:
         return None
 
     def _seal(self) -> SealedBatch | None:
-        """Close the next run of waiting messages, of a queue that has nothing in flight or has plenty waiting.
+        """Seal the next run of waiting messages, from a queue that has nothing in flight or has a full batch waiting.
 
-        While an answer is out more messages gather for the next request; where each travels alone that gains nothing.
+        While a request is in flight, messages accumulate for the next one. Without batching there is no reason to wait.
         """
         if self._cursor < len(self._unsettled) or len(self._unsettled) >= self.window:
             return None
@@ -388,7 +393,7 @@ class Accumulator:
             self._waiting_count -= len(slots)
             del self._waiting[queue]
             if waiting:
-                self._waiting[queue] = waiting  # behind the other queues: each gets its turn
+                self._waiting[queue] = waiting  # move it to the end, so that the queues take turns
             request = SealedBatch(queue, slots, self._next)
             for slot in slots:
                 slot.request = request
@@ -400,7 +405,7 @@ class Accumulator:
         return None
 
     def _run(self, waiting: deque[Slot]) -> list[Slot]:
-        """Take from the head what may travel in one request."""
+        """Remove and return the longest prefix of `waiting` that can share one request."""
         head = waiting.popleft()
         if head.bundle is not None:
             return [head, *(waiting.popleft() for _ in head.bundle[1:])]
@@ -416,10 +421,10 @@ class Accumulator:
             slots.append(waiting.popleft())
         return slots
 
-    # Answers in
+    # Responses
 
     def responded(self, request: SealedBatch, *, stored: bool) -> bool:
-        """The broker gave a final answer: stored, or refused for good. Returns whether it was still awaited."""
+        """Record a final response: stored, or permanently rejected. Return whether the request was still unsettled."""
         request.in_flight -= 1
         if request.settled:
             return False
@@ -427,9 +432,9 @@ class Accumulator:
         return True
 
     def refused(self, request: SealedBatch, *, certain: bool) -> bool:
-        """One transmission was not accepted; `certain` when the broker said that nothing was stored.
+        """Record a failed transmission. `certain` means that the broker reported that nothing was stored.
 
-        Returns whether a repetition is due: not for the late answer to a transmission of an earlier epoch.
+        Return whether to retry, which is False for a late response to a transmission from an earlier epoch.
         """
         if certain:
             request.in_flight -= 1
@@ -438,9 +443,10 @@ class Accumulator:
         return not request.settled and request.epoch == self.epoch
 
     def restart(self) -> list[Slot]:
-        """Begin again from the oldest unsettled request. Returns the messages of requests that were taken apart.
+        """Start again from the oldest unsettled request, and return the messages of any requests that were unsealed.
 
-        Those are certainly not stored and out of the accumulator; put them back here or into another accumulator.
+        Those messages are definitely not stored and have left the accumulator. The caller must put them back here, or
+        into another accumulator.
         """
         self.epoch += 1
         self._cursor = 0
@@ -453,8 +459,8 @@ class Accumulator:
         return freed
 
     def repeat(self, request: SealedBatch) -> list[Slot]:
-        """Send one request of an unsequenced accumulator again, without touching the others; returns as `restart`."""
-        assert not self.sequenced, "a sequenced accumulator begins again as a whole"
+        """Retry a single request of an unsequenced accumulator. Return the unsealed messages, as `restart` does."""
+        assert not self.sequenced, "a sequenced accumulator must restart as a whole"
         self._cursor = 0
         if not request.certain:
             request.epoch = -1
@@ -495,5 +501,5 @@ class Accumulator:
 
 
 def _is_full(waiting: deque[Slot]) -> bool:
-    """Whether so much waits that it is worth a request beside the one in flight. An estimate from the first message."""
+    """Estimate, from the size of the first message, whether a full batch is waiting."""
     return len(waiting) >= BATCH_COUNT_MAX or len(waiting) * waiting[0].message.size >= BATCH_BYTES_MAX

@@ -1,4 +1,4 @@
-"""Objects as message bodies: JSON, by msgspec or by a pydantic model's own methods."""
+"""Encoding of objects as JSON message bodies, with msgspec or a pydantic model's own methods."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ JSON: Final = "application/json"
 
 def _to_builtin(value: Any) -> object:
     if not _is_pydantic(type(value)):
-        raise TypeError(f"{type(value).__name__} has no JSON form")
+        raise TypeError(f"{type(value).__name__} is not JSON serializable")
     return msgspec.Raw(value.model_dump_json(by_alias=True))  # validation expects the aliases
 
 
@@ -27,7 +27,7 @@ def _from_builtin(kind: Any, value: object) -> object:
     if kind is object:
         return value
     if not _is_pydantic(kind):
-        raise NotImplementedError(f"JSON cannot be decoded into {kind!r}")
+        raise NotImplementedError(f"cannot decode JSON into {kind!r}")
     return kind.model_validate_json(msgspec.json.encode(value))
 
 
@@ -39,7 +39,7 @@ _encoder = msgspec.json.Encoder(enc_hook=_to_builtin)
 
 
 def encode(body: object) -> tuple[bytes, str | None]:
-    """A body's bytes, and their content type if it was an object. Raises `BadRequest`."""
+    """Return a body's bytes, and a content type if it is an object. Raises `BadRequest`."""
     if isinstance(body, bytes | bytearray | memoryview):
         return bytes(body), None
     if body is None:
@@ -52,23 +52,23 @@ def encode(body: object) -> tuple[bytes, str | None]:
         return _encoder.encode(body), JSON
     except (TypeError, ValueError, RecursionError) as error:
         raise BadRequest(
-            f"the body cannot be encoded: {error}",
+            f"cannot encode the body: {error}",
             advice="send bytes, text, a dict, a list, a dataclass, or a msgspec or pydantic model",
         ) from error
 
 
 @lru_cache(maxsize=512)
 def decoder(kind: Any) -> Callable[[bytes], Any]:
-    """The function that decodes and validates JSON as `kind`; it raises `ValueError` for a body that does not fit."""
+    """Return a function that decodes JSON and validates it as `kind`, raising `ValueError` on a mismatch."""
     if hasattr(kind, "model_validate_json"):
         return kind.model_validate_json  # type: ignore[no-any-return]
-    if hasattr(kind, "__pydantic_validator__"):  # one of pydantic's dataclasses
+    if hasattr(kind, "__pydantic_validator__"):  # a pydantic dataclass
         return kind.__pydantic_validator__.validate_json  # type: ignore[no-any-return]
     return msgspec.json.Decoder(kind, dec_hook=_from_builtin).decode
 
 
 def check_decodable(kind: Any) -> None:
-    """Raises `BadRequest` for a class that no body can be decoded into."""
+    """Raise `BadRequest` if `kind` is a class that JSON cannot be decoded into."""
     import msgspec.inspect
 
     decoder(kind)
@@ -77,6 +77,6 @@ def check_decodable(kind: Any) -> None:
     found = msgspec.inspect.type_info(kind)
     if isinstance(found, msgspec.inspect.CustomType) and found.cls is kind:
         raise BadRequest(
-            f"JSON cannot be decoded into {kind.__name__}",
+            f"cannot decode JSON into {kind.__name__}",
             advice="make it a dataclass, a TypedDict, or a msgspec or pydantic model",
         )

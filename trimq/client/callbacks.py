@@ -18,8 +18,9 @@ A = TypeVar("A")
 R = TypeVar("R")
 
 failure_observers: list[Callable[[str, Exception | None], None]] = []
-"""Called, on a client's event loop, with a message id and an application error that the client caught; or with None
-when a later attempt at that message succeeded. For the pytest fixtures."""
+"""Observers for the pytest fixtures. Each is called on a client's event loop with a message id and the application
+error that the client caught, or with None when a later attempt at that message succeeded.
+"""
 
 
 def report_failure(error: Exception, message_id: str = "") -> None:
@@ -29,7 +30,7 @@ def report_failure(error: Exception, message_id: str = "") -> None:
 
 
 def report_recovery(message_id: str) -> None:
-    """Tell the observers that the retry of a message succeeded."""
+    """Notify the observers that the retry of a message succeeded."""
     for observer in tuple(failure_observers):
         observer(message_id, None)
 
@@ -37,9 +38,9 @@ def report_recovery(message_id: str) -> None:
 def as_async(
     function: Callable[[A], Awaitable[R] | R], concurrency: int | anyio.CapacityLimiter
 ) -> Callable[[A], Awaitable[R]]:
-    """Run a plain function in up to `concurrency` worker threads, and an async one on the event loop.
+    """Wrap a callback as an async function. A plain function runs in up to `concurrency` worker threads.
 
-    An awaitable result, such as that of `lambda message: handle(message, db)`, is awaited on the loop.
+    An awaitable result, such as that of `lambda message: handle(message, db)`, is awaited on the event loop.
     """
     refuse_generator(function)
     limiter = anyio.CapacityLimiter(concurrency) if isinstance(concurrency, int) else concurrency
@@ -49,7 +50,7 @@ def as_async(
         if threads is None:
             result = function(argument)
         else:
-            # In a list, because Trio rejects a coroutine as the result of a thread.
+            # Wrap the result in a list, because Trio rejects a coroutine as the result of a thread.
             (result,) = await anyio.to_thread.run_sync(lambda: [function(argument)], limiter=threads)
         return cast(R, await result if inspect.isawaitable(result) else result)
 
@@ -57,17 +58,19 @@ def as_async(
 
 
 def refuse_generator(function: Callable[..., object]) -> None:
-    """Raises `BadRequest`: calling a generator function runs none of its code, so its message would be lost."""
+    """Raise `BadRequest` for a generator function. Calling it runs none of its code, so its message would be lost."""
     while isinstance(function, partial):
         function = function.func
     if any(
         inspect.isgeneratorfunction(f) or inspect.isasyncgenfunction(f) for f in (function, type(function).__call__)
     ):
-        raise BadRequest("the handler is a generator, which nobody would iterate", advice="use `return`, not `yield`")
+        raise BadRequest(
+            "the handler is a generator function, so its code would never run", advice="use `return`, not `yield`"
+        )
 
 
 def _is_async(function: Callable[..., object]) -> bool:
-    """Look through partials, decorators and callable objects."""
+    """Return whether the function is async, looking through partials, decorators and callable objects."""
     while isinstance(function, partial):
         function = function.func
     return any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function), type(function).__call__)))

@@ -1,11 +1,11 @@
-"""The front door: `trimq.connect`, and the client that it opens.
+"""The entry point of the client library: `trimq.connect` and the `Client` that it opens.
 
     async with trimq.connect("127.0.0.1:9876") as mq:
         receipt = await mq.send("orders", b"...")
 
-Nothing starts outside an `async with`, and leaving it leaves nothing behind. There is one default timeout, used where
-the caller set no deadline (`move_on_after`, `fail_after`); no call has a timeout parameter of its own. Runs under
-Trio and under asyncio alike.
+All connections and background tasks live inside the `async with` block. Calls have no timeout parameter: wrap them in a
+cancel scope (`move_on_after`, `fail_after`), or the client's default timeout applies. The client runs under both Trio
+and asyncio.
 """
 
 from __future__ import annotations
@@ -54,26 +54,35 @@ DEFAULT_NAMESRV = "127.0.0.1:9876"
 
 
 class Client:
-    """One client of one cluster. Made by `connect`; shares its connections among everything it opens."""
+    """A client of one cluster. Use `trimq.connect` to open one.
+
+    All producers and consumers that are opened from a client share its connections. Any task of its event loop may use
+    it.
+    """
 
     def __init__(self, instance: Instance, sender: Producer) -> None:
         self.instance = instance
-        """Connections, routes and heartbeats; for tools and tests."""
+        """The connections, routes and heartbeats of this client. For tools and tests."""
         self._sender = sender
 
     @cached_property
     def admin(self) -> Admin:
-        """Topics, consumer groups, brokers and accounts. The admin library is loaded on first use."""
+        """The admin API, for topics, consumer groups, brokers and accounts. It is loaded on first use."""
         from trimq.admin.api import Admin
 
         return Admin(self.instance)
 
     @explains_missing_body
     async def send(self, topic: str, body: object, /, **fields: Unpack[MessageFields]) -> Receipt:
-        """Store one message; `fields` are those of `Message` (`tag=`, `keys=`, `order_key=`, ...).
+        """Send one message, and return its receipt once it is stored.
 
-        Bytes are sent as they are, text as UTF-8, and a dict, list, dataclass, or msgspec or pydantic model as JSON.
-        Deadline and errors as `Producer.send`.
+        Timeouts, retries and errors are the same as for `Producer.send`.
+
+        Args:
+            topic: The topic to send to.
+            body: Bytes are sent unchanged and text as UTF-8. A dict, list, dataclass, or msgspec or pydantic model is
+                sent as JSON.
+            fields: The optional fields of `Message`, such as `tag`, `keys` and `order_key`, and `content_type`.
         """
         if type(body) is bytes and "content_type" not in fields:
             return await self._sender.send(Message(topic=topic, body=body, **fields))  # type: ignore[misc]
@@ -82,57 +91,84 @@ class Client:
     async def repeat(
         self, topic: str, body: object, /, *, name: str, cron: str, zone: str = "UTC", **fields: Unpack[MessageFields]
     ) -> Schedule:
-        """Have the brokers send a message at the times of a cron expression, until `Admin.cancel_schedule`.
+        """Create a cron schedule, on which the brokers send a message until `Admin.cancel_schedule` is called.
 
-        A topic has one schedule of each `name`: call this at every start. `cron`: minute, hour, day, month, weekday, or
-        with the second before them. `zone`: whose clocks are meant, such as `Europe/Berlin`. Raises `BadRequest`.
+        A topic has one schedule for each `name`, so it is safe to call this at every startup. Calling it with other
+        times or another message replaces the schedule. `body` and `fields` are the same as for `send`.
+
+        Args:
+            name: The name of the schedule within the topic.
+            cron: A cron expression of minute, hour, day, month and weekday, optionally preceded by the second.
+            zone: The time zone of the expression, such as `Europe/Berlin`.
+
+        Raises:
+            BadRequest: if the schedule or the message is invalid.
         """
         message = Message.of(topic, body, **fields)
         return await self.admin.set_schedule(message, name, cron, zone)
 
     @explains_missing_body
     async def request(self, topic: str, body: object, /, **fields: Unpack[MessageFields]) -> Reply:
-        """Send a message and wait for the reply of whoever consumes it (`Received.reply`).
+        """Send a message as a request, and return the reply that its consumer sends with `Received.reply`.
 
-        Ends at the caller's deadline, else after the client's default timeout, with `NoReply` (it may be processed all
-        the same), or as `send` does.
+        Takes the same arguments as `send`. Waits until the caller's deadline, or for the client's default timeout if
+        there is none.
+
+        Raises:
+            NoReply: if the request was stored but no reply arrived in time. It may still be processed.
+            TrimqError: if the request could not be sent, as for `Producer.send`.
         """
         message = Message.of(topic, body, **fields)
         return await self.instance.feature(PendingReplies).request(self._sender.send, message)
 
     @takes(ProducerOptions)
     def producer(self, options: ProducerOptions) -> AbstractAsyncContextManager[Producer]:
-        """A producer of its own."""
+        """Open a `Producer`, for batches, streams, transactions or non-default send options.
+
+        Use it as `async with mq.producer() as producer:`.
+        """
         return AsyncBlock(open_producer(self.instance, options), "mq.producer", "producer")
 
     @takes(PushOptions)
     def subscribe(self, options: PushOptions) -> AbstractAsyncContextManager[PushConsumer]:
-        """Join a consumer group and be handed its messages."""
+        """Join a consumer group as a `PushConsumer`. Each queue is read by one member of the group.
+
+        Use it as `async with mq.subscribe(topic, group=...) as consumer:`. A new consumer group skips existing
+        messages, unless you pass `start=Start.FIRST`.
+        """
         return AsyncBlock(open_push_consumer(self.instance, options), "mq.subscribe", "consumer")
 
     @takes(PopOptions)
     def pop(self, options: PopOptions) -> AbstractAsyncContextManager[PopConsumer]:
-        """Take messages one by one, shared with all others who pop for this consumer group.
+        """Join a consumer group as a `PopConsumer`. Any member can take messages from any queue.
 
-        Needs trimq's brokers, or RocketMQ 5.
+        Use it as `async with mq.pop(topic, group=...) as consumer:`. Requires trimq or RocketMQ 5 brokers.
         """
         return AsyncBlock(open_pop_consumer(self.instance, options, PopConsumer), "mq.pop", "consumer")
 
     @takes(LiteOptions)
     def lite(self, options: LiteOptions) -> AbstractAsyncContextManager[LiteConsumer]:
-        """Consume lite topics: channels of one topic, each in order, chosen while the consumer runs.
+        """Open a `LiteConsumer`, which reads lite topics: ordered channels within one parent topic.
 
-        Needs trimq's brokers.
+        Use it as `async with mq.lite(topic, group=...) as consumer:`. The lite topics can be changed while the consumer
+        runs. Requires trimq brokers.
         """
         return AsyncBlock(open_lite_consumer(self.instance, options), "mq.lite", "consumer")
 
     @takes(PullOptions)
     def pull(self, options: PullOptions) -> AbstractAsyncContextManager[PullConsumer]:
-        """Read queues by hand."""
+        """Open a `PullConsumer`, which reads the queues and offsets that you choose.
+
+        Use it as `async with mq.pull() as consumer:`.
+        """
         return AsyncBlock(open_pull_consumer(self.instance, options), "mq.pull", "consumer")
 
     def table(self, topic: str) -> AbstractAsyncContextManager[Table]:
-        """The newest value of each key of a compacted topic: read to its end on entry, then kept up to date."""
+        """Open a compacted topic as a `Table`, which holds the latest value of each key.
+
+        Use it as `async with mq.table(topic) as table:`. Entering the block reads the topic to its end. The table is
+        then kept up to date in the background.
+        """
         return AsyncBlock(open_table(self.instance, self._sender, topic), "mq.table", "table")
 
 
@@ -149,16 +185,18 @@ async def open_client(
     credentials: Credentials | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[Client]:
-    """`connect` with everything passed in: for simulations and tests."""
+    """Like `connect`, but with the network, clock and randomness passed in. For simulations and tests."""
     page = namesrv.strip() if isinstance(namesrv, str) and is_page(namesrv) else ""
     try:
         addresses = split_addresses(await fetch_addresses(network, page) if page else namesrv)
     except ConnectFailed as error:
-        raise NoRoute(f"no name server is known: {error.message}", advice="check the address page") from error
+        raise NoRoute(
+            f"cannot get the name server addresses: {error.message}", advice="check the address page"
+        ) from error
     if tls is None and addresses and addresses[0].startswith("wss://"):
         tls = client_context()
     if not default_timeout > 0:
-        raise BadRequest(f"default_timeout={default_timeout}: seconds above 0 are needed")
+        raise BadRequest(f"default_timeout must be positive, got {default_timeout}")
     try:
         async with (
             open_instance(
@@ -185,7 +223,7 @@ async def open_client(
 
 @asynccontextmanager
 async def _traced(instance: Instance, trace: bool | str) -> AsyncIterator[None]:
-    """Trace everything that is opened in the block."""
+    """Enable message tracing for everything that is opened inside the block."""
     if not trace:
         yield
         return
@@ -208,17 +246,25 @@ def connect(
     secret: str | None = None,
     tls: bool | str | ssl.SSLContext | None = None,
 ) -> AbstractAsyncContextManager[Client]:
-    """Open a client of the cluster that these name servers know.
+    """Open a `Client` for a cluster.
 
-    `namesrv`: `host:port`, several separated by `;` or as a sequence; by default NAMESRV_ADDR, or else 127.0.0.1:9876.
-    `http://host:port/path` is a page that lists them, read again every two minutes. With `ws://host:port`, the name
-    server's WebSocket gateway (its port + 4), brokers are reached through theirs too. Connections open on first use.
+        async with trimq.connect("127.0.0.1:9876") as mq:
+            await mq.send("orders", {"id": 42})
 
-    `default_timeout`: seconds that a call may take if the caller set no deadline. `client_id` must be unique; by
-    default it is made of host, process id and a random part. `trace`: write message traces to RocketMQ's trace topic,
-    or to the named topic. `user` and `secret`: the account that signs requests; by default TRIMQ_USER and TRIMQ_SECRET.
-    `tls`: encrypt, and verify servers against the CA in this file, or with True the system's; by default TRIMQ_CA, or
-    else plain text.
+    Connections are opened on first use, and closed when the block exits.
+
+    Args:
+        namesrv: The name server's `host:port`, or several of them, as a sequence or separated by `;`. Defaults to
+            `NAMESRV_ADDR` from the environment, or else `127.0.0.1:9876`. `http://host:port/path` is a page that lists
+            the name servers, and is fetched again every two minutes. `ws://host:port` is a name server's WebSocket
+            gateway (its port + 4); the brokers are then reached through their gateways too.
+        default_timeout: The timeout in seconds for a call that has no deadline from a cancel scope.
+        client_id: An id that must be unique to this client. Defaults to the host name, process id and a random part.
+        trace: True to write message traces to RocketMQ's trace topic, or the name of another topic to write them to.
+        user: The account that signs requests. Defaults to `TRIMQ_USER` from the environment.
+        secret: The account's secret. Defaults to `TRIMQ_SECRET` from the environment.
+        tls: Use TLS, and verify the servers against this CA file, against the system's CAs (True), or with this
+            `ssl.SSLContext`. Defaults to `TRIMQ_CA` from the environment, or else plain text.
     """
     rng = random.Random()
     if client_id is None:
@@ -238,5 +284,5 @@ def connect(
 
 
 def default_namesrv() -> str:
-    """The address that `connect` uses when it is given none."""
+    """Return the name server address that `connect` uses by default."""
     return os.environ.get(NAMESRV_ADDR) or DEFAULT_NAMESRV

@@ -1,18 +1,19 @@
-"""What everything of one client shares: connections, routes, memberships.
+"""The state that all producers and consumers of one client share: connections, routes and group memberships.
 
-One `Instance` per `trimq.connect`, whatever number of producers and consumers; to the brokers it is one client id. It
-tells all of them every 30 s, and at once when that changes, which groups it belongs to.
+There is one `Instance` per `trimq.connect`, and brokers see it as one client id. It sends its group memberships to all
+brokers in a heartbeat every 30 s, and immediately when they change.
 
-Calls that only a leader can answer go through `call`: it follows leader hints, at most three hops, then waits a little
-and asks the name server again, until the one deadline of the call.
+Requests for a leader go through `Instance.call`. It follows leader hints for up to three hops, then backs off and
+queries the name server again, until the call's deadline.
 
-The instance knows none of the features above it (transactions, request and reply, what operators ask): a feature is
-made by `Instance.feature` when it is first used, and registers with `serve` for what brokers ask of it.
+The instance does not depend on the features built on it (transactions, request and reply, admin queries).
+`Instance.feature` creates each one on first use, and the feature registers its handlers for broker requests with
+`serve`.
 
-A `Link` is a connection to a broker: what is at the other end, and whether it still lives.
-On each new connection HELLO goes first. A broker of ours answers with what it can do; Apache's answer that they do
-not know it, and then nothing of ours is ever sent to them. A frozen process keeps its connections, so those with
-requests in flight are asked for a sign of life each second and closed when there is none.
+A `Link` is a connection to a broker. Each new connection starts with HELLO. A trimq broker responds with its
+capabilities. A RocketMQ broker responds that it does not support the request, and is then never sent trimq's
+extensions. A frozen process keeps its connections open, so connections with requests in flight are pinged every second,
+and closed if they do not respond.
 """
 
 from __future__ import annotations
@@ -52,37 +53,37 @@ log = library_log(__name__)
 
 
 HELLO_S = 1.0
-"""A server that does not answer HELLO in this time is frozen or gone."""
+"""The HELLO timeout. A server that does not respond in this time is considered frozen or gone."""
 
 PING_S = 1.0
-"""A connection with requests in flight is asked for a sign of life this often (brokers of ours only)."""
+"""The interval between pings on a connection with requests in flight (trimq brokers only)."""
 
 DEAD_S = 3.0
-"""One that gives none for so long is closed."""
+"""The ping timeout, after which the connection is closed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Link:
-    """An open connection to a broker, and what that broker can do."""
+    """An open connection to a broker, with the broker's capabilities."""
 
     addr: str
     channel: ClientConnection
     is_trimq: bool
-    """It answered HELLO: sequences, leader fields and our codes are understood."""
+    """True if it accepted HELLO, and so supports sequences, leader hints and trimq's request codes."""
     timers: bool = True
-    """It can deliver at any time, or refuses to; Apache's before 5.0 overlook the wish and deliver at once."""
+    """True if it honours or rejects a delivery time. RocketMQ before 5.0 ignores one and delivers immediately."""
 
 
 @dataclass(slots=True)
 class _Greeting:
-    """A connection that is being made: its failure is that of all who wait for it, or each would try for himself."""
+    """A connection attempt in progress. All waiters share its failure, instead of each trying again in turn."""
 
     done: anyio.Event = field(default_factory=anyio.Event)
     failure: str | None = None
 
 
 class Links:
-    """One link per address, opened when first needed. `introduce` is called with each new one."""
+    """A pool with one link per address, opened on first use. `introduce` is called with each new link."""
 
     def __init__(self, remoting: RemotingClient, client_id: str, introduce: Callable[[Link], None]) -> None:
         self._remoting = remoting
@@ -91,20 +92,20 @@ class Links:
         self._links: dict[str, Link] = {}
         self._greeting: dict[str, _Greeting] = {}
         self._pinged: dict[str, float] = {}
-        """Address to the time of a ping that has no answer yet."""
+        """For each address with an outstanding ping, the time at which it was sent."""
 
     @property
     def all(self) -> tuple[Link, ...]:
-        """The links that are open now."""
+        """The links that are currently open."""
         return tuple(link for link in self._links.values() if not link.channel.closed)
 
     def open(self, addr: str) -> Link | None:
-        """The link to this address if it is open now."""
+        """Return the open link to an address, or None if there is none."""
         link = self._links.get(addr)
         return None if link is None or link.channel.closed else link
 
     async def get(self, addr: str) -> Link:
-        """An open link to a broker; on a new connection HELLO goes first. Raises `Disconnected`."""
+        """Return a link to a broker, connecting and sending HELLO if necessary. Raises `Disconnected`."""
         while True:
             link = self.open(addr)
             if link is not None:
@@ -125,7 +126,7 @@ class Links:
                 with anyio.fail_after(HELLO_S):
                     response = await channel.invoke(hello)
             except TimeoutError as error:
-                channel.close(f"{addr} did not answer HELLO within {HELLO_S:g} s")
+                channel.close(f"{addr} did not respond to HELLO within {HELLO_S:g} s")
                 raise Disconnected(channel.close_reason) from error
             ours = response.code == ResponseCode.SUCCESS and "sequences" in Hello.from_json(response.body).features
             link = self._links[addr] = Link(addr, channel, ours, ours or response.version >= VERSION_5)
@@ -139,7 +140,7 @@ class Links:
             greeting.done.set()
 
     async def run(self) -> None:
-        """Close connections that have gone silent, so that whoever waits on them goes elsewhere; until cancelled."""
+        """Close unresponsive connections, so that their requests fail over. Runs until cancelled."""
         while True:
             await anyio.sleep(PING_S)
             now = anyio.current_time()
@@ -152,8 +153,8 @@ class Links:
                         self._ping(link, now)
                 elif now - since >= DEAD_S:
                     del self._pinged[addr]
-                    log.info("silent broker left", extra={"addr": addr})
-                    link.channel.close(f"{addr} gives no sign of life")
+                    log.info("closing connection to unresponsive broker", extra={"addr": addr})
+                    link.channel.close(f"{addr} did not respond to a ping")
 
     def _ping(self, link: Link, now: float) -> None:
         command = Command(code=RequestCode.HELLO, body=Hello.of_trimq(self._client_id).to_json())
@@ -170,10 +171,10 @@ Feature = TypeVar("Feature")
 HEARTBEAT_S = 30.0
 
 ATTEMPT_S = 3.0
-"""One attempt of a call that is not held on purpose; then another replica is asked."""
+"""The timeout of one attempt of a call, other than a long poll. After it, another replica is tried."""
 
 HOPS_MAX = 3
-"""Leader hints followed, or replicas tried, before waiting."""
+"""The number of leader hints followed, or replicas tried, before backing off."""
 
 NOT_NOW = frozenset(
     {
@@ -185,23 +186,23 @@ NOT_NOW = frozenset(
         ResponseCode.FLOW_CONTROL,
     }
 )
-"""Answers that ask for another attempt of a call that may be repeated."""
+"""The response codes after which an idempotent call is retried."""
 
 
 class Consuming(Protocol):
-    """A consumer, as the instance sees it."""
+    """The part of a consumer that the instance uses."""
 
     group: str
 
     def _heartbeat_data(self) -> ConsumerData: ...
 
     def _ids_changed(self) -> None:
-        """The members of the group changed (a broker's notice, code 40)."""
+        """Called when a broker reports that the group's membership has changed (code 40)."""
         ...
 
 
 class Instance:
-    """See the module docstring. Made by `open_instance`."""
+    """The shared state of one client, created by `open_instance`. See the module docstring."""
 
     def __init__(
         self,
@@ -219,28 +220,29 @@ class Instance:
         self.tasks = tasks
         self.default_timeout = default_timeout
         self.tracer: Tracer | None = None
-        """Where sends and deliveries are traced to; set before anything is opened."""
+        """The tracer for sends and deliveries, if any. It is set before any producer or consumer is opened."""
         self.remoting = remoting
         self.namesrv = NameServers(namesrv, remoting, rng)
         self.routes = Routes(self.namesrv, rng, self._new_group)
         self.links = Links(remoting, client_id, self._introduce)
         self._ours: dict[str, bool] = {}
-        """Replica group to whether its brokers are ours, once one of them said so."""
+        """For each replica group that has responded, whether its brokers are trimq's."""
         self._producers: dict[str, int] = {}
         self._consumers: list[Consuming] = []
         self._heartbeat_due = anyio.Event()
         self._unwelcome: Denied | None = None
         self._conflicts = FilterConflicts()
         self._served: dict[int, Callable[[str, Command], Command | None]] = {}
-        self._features: dict[object, Any] = {}  # Any: the class is the key, its one object the value
+        self._features: dict[object, Any] = {}  # Any: maps each feature class to its single instance
 
     # Calls
 
     async def call(self, group: str, command: Command, *, deadline: float | None = None) -> Command:
-        """Ask a group's leader, wherever it is by now; returns its answer unless that is "not now" or "unknown".
+        """Send an idempotent request to a replica group's current leader, and return the response.
 
-        For calls that may be repeated. Raises `Disconnected`, `NoRoute` or `Busy` at the deadline, whichever was the
-        last reason. The pages of a long list are returned as one response; the default timeout applies to each.
+        Transient errors and unknown outcomes are retried. At the deadline, the last error is raised, usually
+        `Disconnected`, `NoRoute` or `Busy`. The pages of a long list are returned as one response, and the default
+        timeout applies to each page.
         """
         if starts_paging(command):
             return await all_pages(partial(self.call, group, deadline=deadline), command)
@@ -248,7 +250,7 @@ class Instance:
             deadline = deadline_for(self.default_timeout)
         view = self.routes.group(group)
         backoff = Backoff(self.rng)
-        last: TrimqError = Disconnected(f"no answer from the leader of {group}")
+        last: TrimqError = Disconnected(f"no response from the leader of {group}")
         with anyio.CancelScope(deadline=deadline):
             while True:
                 tried: set[str] = set()
@@ -264,7 +266,7 @@ class Instance:
                         last = error
                         continue
                     except TimeoutError:
-                        last = Disconnected(f"{addr} did not answer within {ATTEMPT_S:g} s")
+                        last = Disconnected(f"{addr} did not respond within {ATTEMPT_S:g} s")
                         continue
                     news = self.note_leader(view, response)
                     unknown = response.code == ResponseCode.SYSTEM_ERROR and "leaderTerm" in response.ext
@@ -279,10 +281,11 @@ class Instance:
 
     @asynccontextmanager
     async def open_tasks(self) -> AsyncIterator[anyio.abc.TaskGroup]:
-        """A task group that runs beside the block and ends with it.
+        """Open a task group that runs in a separate task, and is cancelled when the block exits.
 
-        Not around it, as `open_background`: a thousand producers that are opened in one task would be a thousand nested
-        cancel scopes, through which every look at a deadline has to go. A task that fails ends the client's block.
+        Unlike `open_background`, it does not enclose the block. A thousand producers opened in one task would otherwise
+        nest a thousand cancel scopes, which every deadline lookup has to traverse. A task that fails ends the client's
+        block.
         """
         ended = anyio.Event()
 
@@ -303,22 +306,22 @@ class Instance:
                 await ended.wait()
 
     async def call_once(self, group: str, command: Command) -> Command:
-        """Ask a group's leader once, with all of the deadline for its answer: for what must not be repeated."""
+        """Send a non-idempotent request to a replica group's leader once, and wait up to the full deadline."""
         deadline = deadline_for(self.default_timeout)
         with anyio.CancelScope(deadline=deadline):
             for addr in self.targets(group)[:1]:
                 return await (await self.links.get(addr)).channel.invoke(command)
-        raise Disconnected(f"no answer from the leader of {group}")
+        raise Disconnected(f"no response from the leader of {group}")
 
     def _targets(self, view: GroupView) -> list[str]:
         return view.targets(replicas=self._ours.get(view.name, False))
 
     def targets(self, group: str) -> list[str]:
-        """Addresses of a group to try for a leader's work, best first."""
+        """Return the addresses to try for a request to a replica group's leader, best first."""
         return self._targets(self.routes.group(group))
 
     def note_leader(self, view: GroupView, response: Command) -> bool:
-        """Take in the leader hint of an answer, if any; returns whether it names another leader than was known."""
+        """Apply a response's leader hint, if it has one, and return whether the leader changed."""
         hint = LeaderHint.find(response.ext)
         if hint is None:
             return False
@@ -331,7 +334,7 @@ class Instance:
         self._producers[group] = self._producers.get(group, 0) + 1
 
     def remove_producer(self, group: str) -> None:
-        """The producer group leaves the brokers' tables when its last producer closes."""
+        """Remove a producer, and unregister its group from the brokers if it was the last one."""
         self._producers[group] -= 1
         if not self._producers[group]:
             del self._producers[group]
@@ -364,7 +367,7 @@ class Instance:
         return Command(code=RequestCode.HEART_BEAT, body=data.to_json())
 
     def _introduce(self, link: Link) -> None:
-        """A broker forgets the members of a lost connection, so a new one begins with a heartbeat."""
+        """Send a heartbeat on a new link, because a broker drops a client's memberships with its connection."""
         for view in self.routes.groups:
             if link.addr in view.all_addresses:
                 self._ours[view.name] = link.is_trimq
@@ -379,14 +382,14 @@ class Instance:
             self.heartbeat_soon()
 
     def heartbeat_soon(self) -> None:
-        """Send a heartbeat to all brokers in the next moment."""
+        """Schedule an immediate heartbeat to all brokers."""
         self._heartbeat_due.set()
 
     async def beat(self) -> list[ConflictReport]:
-        """Tell every known broker who we are, and wait for their answers (3 s at most; silent ones are skipped).
+        """Send a heartbeat to every known broker, and wait up to 3 s for the responses.
 
-        Raises `Denied` when a broker does not take this client as it is (its group subscribes differently, its id is
-        in use). Returns each broker's report on members that subscribe differently.
+        Returns each responding broker's report on members that subscribe differently. Raises `Denied` if a broker
+        rejects this client, for example because its group subscribes differently or its id is in use.
         """
         self._unwelcome = None
         addresses = dict.fromkeys(addr for view in self.routes.groups for addr in view.all_addresses)
@@ -404,11 +407,11 @@ class Instance:
             try:
                 response = await (await self.links.get(addr)).channel.invoke(self._heartbeat())
                 if response.code == ResponseCode.NO_PERMISSION:
-                    self._unwelcome = Denied(f"{addr} refuses: {response.remark}")
+                    self._unwelcome = Denied(f"{addr} denied the heartbeat: {response.remark}")
                 conflicts = response.ext.get("conflicts")
                 reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
             except Disconnected as error:
-                log.debug("heartbeat not delivered", extra={"addr": addr, "error": error})
+                log.debug("cannot send heartbeat", extra={"addr": addr, "error": error})
 
     async def _send_heartbeats(self) -> None:
         while True:
@@ -419,23 +422,23 @@ class Instance:
                 try:
                     await self.beat()
                 except Denied as error:
-                    log.warning("a broker does not take this client", extra={"error": error})
+                    log.warning("a broker rejected this client's heartbeat", extra={"error": error})
 
     # Features, and requests from brokers
 
     def feature(self, kind: Callable[[Instance], Feature]) -> Feature:
-        """This client's one object of a feature's class, made when it is first asked for."""
+        """Return this client's single instance of a feature class, creating it on first use."""
         if kind not in self._features:
             self._features[kind] = kind(self)
         found: Feature = self._features[kind]
         return found
 
     def serve(self, code: int, handler: Callable[[str, Command], Command | None]) -> None:
-        """Call `handler` with the broker's address and each request of this code; what it returns is the answer."""
+        """Register a handler for requests with this code. It gets the broker's address and returns the response."""
         self._served[code] = handler
 
     def on_request(self, addr: str, command: Command) -> Command | None:
-        """Handle what a broker asks of its clients; what we cannot do is answered so."""
+        """Dispatch a request from a broker. An unsupported code gets an error response."""
         if command.code == RequestCode.NOTIFY_CONSUMER_IDS_CHANGED:
             group = NotifyIdsChangedHeader.from_ext(command.ext).consumer_group
             for consumer in self._consumers:
@@ -454,32 +457,32 @@ class Instance:
 
 
 def refusal(response: Command, addr: str) -> TrimqError:
-    """A refusing answer as the error that fits it."""
+    """Convert an error response to the matching exception."""
     remark = response.remark or "no reason given"
     match response.code:
         case ResponseCode.SYSTEM_BUSY | ResponseCode.FLOW_CONTROL:
-            return Busy(f"{addr} asks to wait: {remark}", retry_after=0.2)
+            return Busy(f"{addr} is busy: {remark}", retry_after=0.2)
         case ResponseCode.NO_PERMISSION:
-            return Denied(f"{addr} refuses: {remark}")
+            return Denied(f"{addr} denied the request: {remark}")
         case ResponseCode.TOPIC_NOT_EXIST:
-            return NoRoute(f"{addr} does not know the topic: {remark}")
+            return NoRoute(f"{addr} does not have the topic: {remark}")
         case ResponseCode.SERVICE_NOT_AVAILABLE | ResponseCode.NOT_STORED | ResponseCode.GO_AWAY:
-            return NoRoute(f"{addr} cannot serve now: {remark}", advice="its replica group has no leader at the moment")
+            return NoRoute(f"{addr} is unavailable: {remark}", advice="its replica group currently has no leader")
         case _:
             return BrokerError(response.code, response.remark, address=addr)
 
 
 async def _follow_page(page: str, network: Network, namesrv: NameServers) -> None:
-    """Look at the address page every two minutes; what it said last stands while it does not answer."""
+    """Fetch the address page every two minutes. If that fails, keep the previous addresses."""
     while True:
         await anyio.sleep(REFRESH_S)
         try:
             addresses = split_addresses(await fetch_addresses(network, page))
         except TrimqError as error:
-            log.info("address page not read", extra={"page": page, "error": error})
+            log.info("cannot read the address page", extra={"page": page, "error": error})
             continue
         if set(addresses) != set(namesrv.addresses):
-            log.info("other name servers", extra={"page": page, "addresses": ";".join(addresses)})
+            log.info("name server addresses changed", extra={"page": page, "addresses": ";".join(addresses)})
             namesrv.replace(addresses)
 
 
@@ -496,11 +499,11 @@ async def open_instance(
     credentials: Credentials | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[Instance]:
-    """The shared part of one client with its background tasks (heartbeats, routes), for the length of the block.
+    """Open an `Instance` and run its background tasks (heartbeats, routes) for the duration of the block.
 
-    `page`: the address page from which `namesrv` came and that is looked at again.
+    `page` is the address page that `namesrv` came from, if any. It is fetched again periodically.
 
-    Connections and tasks are shielded from the caller's cancellation and end only when the block has been left, so
+    Connections and tasks are shielded from the caller's cancellation and end only after the block has exited, so
     consumers inside it can still commit while they unwind.
     """
     instance: Instance | None = None
@@ -508,7 +511,7 @@ async def open_instance(
     def on_request(addr: str, command: Command) -> Command | None:
         return instance.on_request(addr, command) if instance is not None else None
 
-    # Routes and leader hints hold plain addresses: a client that came by WebSocket goes on by WebSocket.
+    # Routes and leader hints contain plain addresses, so a WebSocket client must map them to gateways.
     gateways = namesrv[0].startswith(SCHEMES)
     ready = anyio.Event()
 

@@ -1,4 +1,4 @@
-"""The former home of the types in `trimq.admin.dead_letters`."""
+"""Aliases for backward compatibility: these types are defined in `trimq.admin.dead_letters`."""
 
 from trimq.admin.dead_letters import Buried, DeadLetters, Edit, Redriven
 

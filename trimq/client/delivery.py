@@ -1,7 +1,7 @@
-"""Between the readers, which bring messages, and the handlers: what was read and is not finished.
+"""The buffer between a consumer's queue readers and its handlers.
 
-How far readers may read ahead is decided here (`Limits`), so is what is offered next: with `ordered` one message per
-queue at a time. A message that was not processed goes back to the brokers, or is offered again in its place.
+It limits how far readers prefetch (`Limits`), and decides which message is delivered next: with `ordered`, one per
+queue at a time. A failed message is sent back to the brokers, or redelivered locally.
 """
 
 from __future__ import annotations
@@ -34,16 +34,16 @@ __all__ = ["HandlerQueue", "InProcess", "Offered", "check_concurrency", "run_han
 log = library_log(__name__)
 
 CLOSE_GRACE_S = 5.0
-"""How long leaving a consumer's block waits for messages that are being processed."""
+"""How long a closing consumer waits for the messages that are being processed."""
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
 
 
 def check_concurrency(concurrency: int) -> None:
-    """Raises `BadRequest`."""
+    """Raise `BadRequest` if `concurrency` is less than 1."""
     if concurrency < 1:
-        raise BadRequest(f"concurrency={concurrency}: at least one handler has to run")
+        raise BadRequest(f"concurrency must be at least 1, got {concurrency}")
 
 
 async def run_handlers(
@@ -53,7 +53,7 @@ async def run_handlers(
     concurrency: int,
     task_status: anyio.abc.TaskStatus[None],
 ) -> None:
-    """Call `handler` for every message in its block, up to `concurrency` at a time, until there are no more."""
+    """Call `handler` inside the block of each message, up to `concurrency` at a time, until `messages` ends."""
     handle = as_async(handler, concurrency)
 
     async def worker() -> None:
@@ -68,7 +68,7 @@ async def run_handlers(
 
 
 class InProcess(Generic[K, V]):
-    """What is in a message's block now."""
+    """The messages whose blocks are currently running."""
 
     def __init__(self) -> None:
         self.held: dict[K, V] = {}
@@ -88,7 +88,7 @@ class InProcess(Generic[K, V]):
         return bool(self.held) or self._quiet.is_set()
 
     async def let_end(self) -> None:
-        """Wait a little for them, even when cancelled: one may be in a thread, or sending its acknowledgement."""
+        """Wait up to `CLOSE_GRACE_S` for them, even if cancelled: one may be in a thread or being acknowledged."""
         if self.held:
             self._quiet = anyio.Event()
             with anyio.move_on_after(CLOSE_GRACE_S, shield=True):
@@ -96,24 +96,24 @@ class InProcess(Generic[K, V]):
 
 
 class Offered:
-    """A queue that wakes one waiter per message."""
+    """A queue of messages that are ready for delivery. It wakes one waiter per message."""
 
     def __init__(self) -> None:
         self.ready: deque[Received] = deque()
-        """In the order in which they are handed out."""
+        """The messages, in delivery order."""
         self.demand = anyio.Event()
-        """Set while somebody waits, for those who fetch messages only then. Replaced when nobody waits any more."""
+        """Set while a task is waiting, for fetching on demand. It is replaced when the last waiter leaves."""
         self._low_water = 0
         self.closed = False
         self._waiters: deque[anyio.Event] = deque()
 
     @property
     def waiting(self) -> int:
-        """Tasks that wait for a message."""
+        """The number of tasks that are waiting for a message."""
         return len(self._waiters)
 
     async def take(self) -> Received:
-        """The next message. Raises `StopAsyncIteration` when there is none and none will come."""
+        """Return the next message. Raise `StopAsyncIteration` if the queue is empty and closed."""
         while not self.ready:
             if self.closed:
                 raise StopAsyncIteration
@@ -123,17 +123,17 @@ class Offered:
         return self.ready.popleft()
 
     def set_low_water(self, count: int) -> None:
-        """From now on, taking a message also sets `demand` if fewer than `count` are left."""
+        """Make `take` also set `demand` when it leaves fewer than `count` messages."""
         self._low_water = count
         self._note_rest()
 
     def offer(self, messages: Sequence[Received]) -> None:
-        """Hand out these behind all others."""
+        """Append messages to the queue."""
         self.ready.extend(messages)
         self._wake(len(messages))
 
     def offer_first(self, message: Received) -> bool:
-        """Hand out this one ahead of all others; False when nothing is handed out any more."""
+        """Put a message at the front of the queue. Return False if the queue is closed."""
         if self.closed:
             return False
         self.ready.appendleft(message)
@@ -141,11 +141,11 @@ class Offered:
         return True
 
     def keep(self, wanted: Callable[[Received], bool]) -> None:
-        """Forget the others."""
+        """Discard the messages for which `wanted` is false."""
         self.ready = deque(message for message in self.ready if wanted(message))
 
     def close(self) -> None:
-        """No new messages from here on; whoever waits is told."""
+        """Close the queue and wake all waiters."""
         self.closed = True
         while self._waiters:
             self._waiters.popleft().set()
@@ -156,7 +156,7 @@ class Offered:
         self._note_rest()
 
     def _note_rest(self) -> None:
-        """Nobody waits any more? (An event that is not set yet may have fetchers waiting: it stays.)"""
+        """Reset `demand` if no task is waiting. An unset event is kept, since fetchers may be waiting on it."""
         if not self._waiters and self.demand.is_set():
             self.demand = anyio.Event()
 
@@ -176,18 +176,18 @@ class Offered:
 
 
 QUEUE_CAPACITY_MIN = 8
-"""Messages that each queue may read ahead, however many queues share the prefetch."""
+"""The minimum prefetch per queue, however many queues share the limit."""
 
 REDELIVER_S = 1.0
-"""After the broker did not take a failed message back."""
+"""The delay before a local redelivery, when a failed message could not be sent back to the broker."""
 UNACKNOWLEDGED_S = 30.0
-"""A program that has taken its first message, and does nothing about it for so long, is told how to acknowledge."""
+"""A warning is logged if the application has not acted on its first message after this long."""
 RETRY_MAX = timedelta(seconds=DELAY_LEVELS_S[-1])
-"""A message that is handed back waits in a delay level."""
+"""The longest retry delay. A message that is sent back waits in one of the broker's delay levels."""
 
 
 class HandlerQueue:
-    """The `Sink` of a push consumer's readers. `readers`: those of the queues that are held now."""
+    """The `Sink` of a push consumer's readers. `readers` holds the readers of the currently assigned queues."""
 
     def __init__(
         self,
@@ -199,7 +199,7 @@ class HandlerQueue:
     ) -> None:
         self.offered = Offered()
         self.in_process: InProcess[tuple[QueueLease, int], tuple[Received, float]] = InProcess()
-        """(holding, offset) → the message in a handler, and since when."""
+        """Maps (queue lease, offset) to each message in a handler and its start time."""
         self._instance = instance
         self._options = options
         self._limits = options.limits
@@ -212,10 +212,10 @@ class HandlerQueue:
         self._bytes_held = 0
         self._paused: set[Queue] = set()
         self._first: Received | None = None
-        """The first message that came, while it is open whether the program acknowledges."""
+        """The first message received, until it is clear whether the application acknowledges messages."""
         self._any_came = False
 
-    # For the consumer
+    # Called by the consumer
 
     def pause(self, queues: Iterable[Queue]) -> None:
         """Stop reading these queues."""
@@ -225,32 +225,32 @@ class HandlerQueue:
                 reader.interrupt()
 
     def resume(self, queues: Iterable[Queue]) -> None:
-        """Undo `pause`, for these queues or (none named) for all."""
+        """Resume these queues, or all paused queues if none is given."""
         self._paused.difference_update(tuple(queues) or tuple(self._paused))
         self._nudge_all()
 
     def rebalanced(self, lost: Iterable[Queue]) -> None:
-        """Queues came or went: the others have another share of the room."""
+        """Wake the readers after a rebalance, which changes each queue's share of the capacity."""
         self._paused.difference_update(lost)
         self._nudge_all()
 
     def stop(self) -> None:
-        """Read nothing more and hand out nothing more; iterations end."""
+        """Stop fetching and delivering, which ends all iteration."""
         self.offered.ready.clear()
         for reader in self._readers.values():
             reader.scope.cancel()
         self.offered.close()
 
     def warn_unacknowledged(self) -> None:
-        """Say once that the program has taken a message and knows nothing of acknowledging, if that is so."""
+        """Warn, at most once, if the application took its first message and never acknowledged it."""
         first, self._first = self._first, None
         if first is None or self.in_process.was_used or self.offered.closed or first in self.offered.ready:
             return
         process = _holding(first).process
         if not process.dropped and not process.is_finished(first.offset):
             log.warning(
-                "messages are taken and not acknowledged, so they come again and the consumer soon stands still:"
-                " handle each in `async with message:` (blocking: `with message:`), or call its ack()",
+                "messages are received but not acknowledged, so they will be redelivered and the consumer will "
+                "stall: handle each in `async with message:` (blocking: `with message:`), or call its ack()",
                 extra={"topic": first.topic, "group": self._options.group},
             )
 
@@ -262,7 +262,7 @@ class HandlerQueue:
         for reader in self._readers.values():
             reader.nudge()
 
-    # For the readers
+    # Called by the readers
 
     def _share(self) -> int:
         return max(self._limits.messages // max(len(self._readers), 1), QUEUE_CAPACITY_MIN)
@@ -271,7 +271,7 @@ class HandlerQueue:
         return self._share() - len(reader.process)
 
     def has_capacity(self, reader: Reader) -> bool:
-        # Half of the share must be free: many small reads would cost more than they bring.
+        # Wait until half of the share is free, because many small reads are inefficient.
         return (
             self.capacity(reader) * 2 >= self._share()
             and self._bytes_held < self._limits.bytes
@@ -298,7 +298,7 @@ class HandlerQueue:
     def forgot(self, holding: QueueLease) -> None:
         self._bytes_held -= holding.process.bytes_held
 
-    # For the messages
+    # Called by the messages
 
     def entered(self, message: Received) -> None:
         now = self._now()
@@ -313,7 +313,7 @@ class HandlerQueue:
             self._let_next(holding.reader.queue)
 
     def _let_next(self, queue: Queue) -> None:
-        """The only message of an ordered queue has left its handler: whoever waited for that may go on."""
+        """Wake whatever waits for an ordered queue, once it has no message in a handler."""
         if self._in_flight(queue):
             return
         if self._settled.statistics().tasks_waiting:
@@ -325,7 +325,7 @@ class HandlerQueue:
             self.offered.offer([reader.holding.successors.popleft()])
 
     def _in_flight(self, queue: Queue) -> bool:
-        """Is something of this queue in a handler, be it from before a seek?"""
+        """Return whether a message of this queue is in a handler, including one from before a seek."""
         return any(busy.reader.queue == queue for busy, _ in self.in_process.held)
 
     def finished(self, holding: QueueLease, message: Received) -> None:
@@ -362,12 +362,12 @@ class HandlerQueue:
 
     async def send_back(self, holding: QueueLease, message: Received, after: timedelta | None, cause: Failure) -> None:
         if holding.process.is_finished(message.offset):
-            return  # it took too long and was handed back meanwhile
+            return  # the handler timed out, and the message was already sent back
         self._running.handled(message, ok=False)
         policy = await self._retries.policy(message)
         if policy.is_last(message.attempt):
             await self.put_aside(holding, message, after_last_attempt(message, cause))
-        elif self._options.ordered or self._options.broadcast:  # no other member may get it: it is retried here
+        elif self._options.ordered or self._options.broadcast:  # no other member may get it, so retry locally
             delay_s = policy.delay_after(message.attempt) or 0 if after is None else after.total_seconds()
             await self._offer_later(holding, message, delay_s)
         else:
@@ -384,7 +384,10 @@ class HandlerQueue:
         try:
             await request
         except TrimqError as error:
-            log.warning("message not handed back, offered again here", extra={"id": message.id, "error": error})
+            log.warning(
+                "cannot send message back to the broker, it will be redelivered locally",
+                extra={"id": message.id, "error": error},
+            )
             await self._offer_later(holding, message, REDELIVER_S)
         else:
             holding.finished(message)
@@ -392,7 +395,7 @@ class HandlerQueue:
     async def _offer_later(
         self, holding: QueueLease, message: Received, delay_s: float, *, attempt: int | None = None
     ) -> None:
-        """Offer the same message again after a moment; until then its queue's commit offset stays below it."""
+        """Redeliver a message locally after a delay. Until it is finished, the commit offset cannot pass it."""
 
         async def later() -> None:
             await anyio.sleep(delay_s)
@@ -404,7 +407,7 @@ class HandlerQueue:
         await anyio.lowlevel.checkpoint()
 
     async def watch_handlers(self) -> None:
-        """Hand back what is in a handler for too long, until cancelled."""
+        """Send back the messages whose handlers exceed `Limits.process_s`. Runs until cancelled."""
         while True:
             await anyio.sleep(min(self._limits.process_s / 4, 60.0))
             before = anyio.current_time() - self._limits.process_s
@@ -413,7 +416,7 @@ class HandlerQueue:
                 if holding.process.dropped or holding.process.is_finished(message.offset):
                     continue
                 log.warning(
-                    "message is in its handler for too long, it comes again elsewhere",
+                    "handler timed out, the message will be redelivered elsewhere",
                     extra={"topic": message.topic, "id": message.id, "group": self._options.group},
                 )
                 cause = Failure(f"in its handler for more than {self._limits.process_s:g} s")
@@ -423,5 +426,5 @@ class HandlerQueue:
 
 def _holding(message: Received) -> QueueLease:
     owner = message._home
-    assert isinstance(owner, QueueLease), "every message of a consumer belongs to a holding"
+    assert isinstance(owner, QueueLease), "every message of a push consumer belongs to a queue lease"
     return owner

@@ -1,11 +1,11 @@
-"""Messages as bytes: a `Message` becomes the header and body of a send, a pull's answer becomes `Received` messages.
+"""Encoding of a `Message` as a send request, and decoding of pull responses into `Received` messages.
 
-Layouts: message properties are `name 0x01 value` joined by 0x02; a batch body is a run of elements, each 20 bytes of
-lengths and flags, body, properties. Both are RocketMQ's (MessageDecoder). Everything that a caller can get wrong is
-refused here, before a message takes a place in any queue.
+The formats are RocketMQ's (MessageDecoder). Properties are `name 0x01 value` pairs joined by 0x02. A batch body is a
+sequence of elements, each with 20 bytes of lengths and flags, a body and properties. Messages are validated here,
+before they enter an accumulator.
 
-A broker filters tags by hash only, so the exact comparison is here. A message that came back through the retry topic
-shows its original topic again.
+A broker filters tags by hash only, so the exact comparison is done here. A message from the retry topic is given its
+original topic again.
 """
 
 from __future__ import annotations
@@ -54,39 +54,40 @@ BATCHABLE_BYTES_MAX = 64 * 1024
 """Larger messages gain nothing from sharing a request."""
 
 DELAY_LEVELS_S = (1, 5, 10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200)
-"""RocketMQ's default messageDelayLevel: level 1 is one second."""
+"""RocketMQ's default messageDelayLevel, in seconds, starting with level 1."""
 
 DEFAULT_TOPIC_QUEUES = 4
-"""Queues per group that a topic gets when a send creates it (RocketMQ's defaultTopicQueueNums of clients)."""
+"""The number of queues per replica group of a topic that a send creates (RocketMQ's defaultTopicQueueNums)."""
 
 _NOT_OWN = RESERVED | {PRIORITY, LITE_TOPIC}
 
 
 class Outgoing(msgspec.Struct, gc=False):
-    """A message as it goes over the wire."""
+    """A message that is encoded for sending."""
 
     message: Message
     body: bytes
     properties: str
     sys_flag: int
     size: int
-    """Its bytes in the body of a batch."""
+    """Its size in a batch body, in bytes."""
     alone: bool
-    """It may not share a request with others."""
+    """True if it must not share a request with other messages."""
 
 
 def prepare(
     message: Message, compress_over: int, method: str = "zlib", *, half_of: str = "", stored: str | None = None
 ) -> Outgoing:
-    """Check and encode one message; `half_of`: as a half message of this producer group.
+    """Validate and encode one message. Raises `BadRequest`, or `BadName` for the topic.
 
-    `stored`: the property string that it had when it was stored before. Raises `BadRequest` (`BadName` for the topic).
+    `half_of` makes it a half message of that producer group. `stored` is the property string of a message that was
+    stored before, and replaces the encoded properties.
     """
     body = message.body
     if not isinstance(body, bytes):
         raise BadRequest(
-            f"the body is {type(body).__name__}, not bytes",
-            advice="Message.of(topic, body) encodes text and objects",
+            f"the body must be bytes, got {type(body).__name__}",
+            advice="use Message.of(topic, body) for text and objects",
         )
     postponed = is_postponed(message)
     try:
@@ -108,7 +109,7 @@ def prepare(
 
 
 def _check_types(message: Message) -> None:
-    """Raises `BadRequest` for a field of the wrong type. For a message that could not be encoded: others do not pay."""
+    """Raise `BadRequest` for a field of the wrong type. Only called after encoding fails, to keep sends fast."""
     keys = message.keys if isinstance(message.keys, list | tuple) else [message.keys]
     fields: list[tuple[str, object, type, str]] = [
         ("delay", message.delay, timedelta, "timedelta(seconds=...)"),
@@ -121,20 +122,22 @@ def _check_types(message: Message) -> None:
     ]
     for name, value, wanted, how in fields:
         if value is not None and not isinstance(value, wanted):
-            raise BadRequest(f"{name} is {type(value).__name__}, not {wanted.__name__}", advice=f"pass {how}") from None
+            raise BadRequest(
+                f"{name} must be {wanted.__name__}, got {type(value).__name__}", advice=f"pass {how}"
+            ) from None
 
 
 def prepare_stored(properties: Mapping[str, str]) -> str:
-    """The property string of a message that was stored before and is sent again. Raises `BadRequest`."""
+    """Return the property string for resending a message that was stored before. Raises `BadRequest`."""
     return _checked(format(properties))
 
 
 def pack_body(body: bytes, compress_over: int, method: str = "zlib") -> tuple[bytes, int]:
-    """The body as it goes over the wire, and the flag bits that say how."""
+    """Return the body, compressed if that is worthwhile, and the flag bits for its compression."""
     size = len(body)
     if size > BODY_BYTES_MAX:
         raise BadRequest(
-            f"the body has {size:,} bytes, more than {BODY_BYTES_MAX:,}",
+            f"the body is {size:,} bytes, which exceeds the limit of {BODY_BYTES_MAX:,}",
             advice="send a reference to the data, or split it",
         )
     if size >= compress_over:
@@ -172,7 +175,8 @@ def _properties(message: Message, postponed: bool) -> str:
             )
         if not name or not value:
             raise BadRequest(
-                f"property {name!r}={value!r}: RocketMQ drops empty names and values", advice="leave it out"
+                f"property {name!r}={value!r} has an empty name or value, which RocketMQ would drop",
+                advice="leave it out",
             )
         _plain("property", name)
         _plain("property", value)
@@ -192,11 +196,11 @@ def _checked(text: str) -> str:
         size = len(text) if text.isascii() else len(text.encode())
     except UnicodeEncodeError as error:
         raise BadRequest(
-            f"properties, tag or keys contain {text[error.start]!r}, which is no character of UTF-8",
-            advice="a file name, for example, may hold such bytes: os.fsencode gives them for the body",
+            f"the properties, tag or keys contain {text[error.start]!r}, which cannot be encoded as UTF-8",
+            advice="if it is a file name, encode it with os.fsencode and send it in the body",
         ) from None
     if size > MAX_BYTES:
-        raise BadRequest(f"properties, tag and keys need more than {MAX_BYTES} bytes", advice="move data into the body")
+        raise BadRequest(f"the properties, tag and keys exceed {MAX_BYTES} bytes", advice="move data into the body")
     return text
 
 
@@ -207,8 +211,8 @@ def _keys(keys: Sequence[str]) -> str:
         _plain("key", key)
         if not key or " " in key:
             raise BadRequest(
-                f"the key {key!r} is empty or has a space in it: keys are stored separated by spaces",
-                advice="pass each word as a key",
+                f"the key {key!r} is empty or contains a space, which separates stored keys",
+                advice="pass each word as a separate key",
             )
     return " ".join(keys)
 
@@ -216,41 +220,41 @@ def _keys(keys: Sequence[str]) -> str:
 def _plain(what: str, text: str) -> None:
     if "\x01" in text or "\x02" in text:
         raise BadRequest(
-            f"the {what} {text!r} contains a character 1 or 2, which separate properties", advice="escape it"
+            f"the {what} {text!r} contains U+0001 or U+0002, which separate properties", advice="escape it"
         )
 
 
 def is_postponed(message: Message) -> bool:
-    """Whether it is to be delivered later than now."""
+    """Return whether the message has any kind of delay."""
     return message.delay is not None or message.at is not None or message.delay_level is not None
 
 
 def is_timed(message: Message) -> bool:
-    """Whether it is to be delivered at a time of its own, which RocketMQ knows from 5.0 on."""
+    """Return whether the message has `delay` or `at`, which RocketMQ supports from version 5.0."""
     return message.delay is not None or message.at is not None
 
 
 def _lite_topic(message: Message) -> str:
     if message.order_key is not None or message.priority is not None:
-        raise BadRequest("a message with a lite_topic has no order_key or priority: each of them chooses its queue")
+        raise BadRequest("lite_topic cannot be combined with order_key or priority, since each selects the queue")
     return f"\x02{LITE_TOPIC}\x01{check_lite_topic(message.lite_topic or '')}"
 
 
 def _priority(message: Message) -> str:
     if not isinstance(message.priority, int) or not 0 <= message.priority < 1 << 31:
-        raise BadRequest(f"priority={message.priority!r}: it is a whole number from 0 on")
+        raise BadRequest(f"priority must be a non-negative 32-bit integer, got {message.priority!r}")
     if message.order_key:
-        raise BadRequest("a message has either a priority or an order_key: each of them chooses its queue")
+        raise BadRequest("priority cannot be combined with order_key, since each selects the queue")
     return f"\x02{PRIORITY}\x01{message.priority:d}"
 
 
 def _timing(message: Message) -> str:
     if (message.delay is not None) + (message.at is not None) + (message.delay_level is not None) > 1:
-        raise BadRequest("a message has either a delay, a time, or a delay level", advice="give only one")
+        raise BadRequest("delay, at and delay_level cannot be combined", advice="pass only one")
     if message.delay_level is not None:
         if message.delay_level < 0:
             raise BadRequest(
-                f"delay_level={message.delay_level}: levels begin at 1", advice="leave it out for no delay"
+                f"delay_level must be at least 1, got {message.delay_level}", advice="leave it out for no delay"
             )
         return f"\x02DELAY\x01{message.delay_level}" if message.delay_level else ""
     if message.at is not None:
@@ -261,20 +265,22 @@ def _timing(message: Message) -> str:
 
 
 def expiry(message: Message, ttl: timedelta) -> int:
-    """When a message that is sent now expires, in milliseconds since 1970. Raises `BadRequest`."""
+    """Return the expiry time, in Unix milliseconds, of a message that is sent now. Raises `BadRequest`."""
     now = source_time_ms()
     found = now + round(ttl.total_seconds() * 1000)
     if found <= now or ttl <= (message.delay or timedelta()) or (message.at and found <= to_ms(message.at)):
         raise BadRequest(
             f"with a ttl of {ttl.total_seconds():g} s the message would expire before it is due",
-            advice="give it more: the time counts from the send",
+            advice="increase the ttl, which counts from the send",
         )
     return found
 
 
 def delay_level(delay: timedelta) -> int:
-    """The smallest of RocketMQ's default delay levels that is at least `delay`; 0 for no delay. Above two hours:
-    refused."""
+    """Return the smallest of RocketMQ's default delay levels that is at least `delay`, or 0 for no delay.
+
+    Raises `BadRequest` for more than two hours.
+    """
     seconds = delay.total_seconds()
     if seconds <= 0:
         return 0
@@ -285,12 +291,12 @@ def delay_level(delay: timedelta) -> int:
 
 
 def batch_body(messages: Sequence[Outgoing]) -> bytes:
-    """The body of a batch request: one element per message."""
+    """Return the body of a batch request, with one element per message."""
     return encode_batch([BatchElement(each.body, each.properties.encode(), each.message.flag) for each in messages])
 
 
 def send_fields(queue: Queue, messages: Sequence[Outgoing], producer_group: str, born_ms: int) -> dict[str, str]:
-    """The ext fields of a send (keys of SendMessageRequestHeaderV2), without the producer's sequence."""
+    """Return a send's header fields (SendMessageRequestHeaderV2), without the producer's sequence."""
     head = messages[0]
     batch = len(messages) > 1
     return {
@@ -311,7 +317,7 @@ def send_fields(queue: Queue, messages: Sequence[Outgoing], producer_group: str,
 
 
 def atomic_body(messages: Iterable[tuple[Queue, Outgoing]]) -> bytes:
-    """The body of an atomic send: each message with its own topic and queue."""
+    """Return the body of an atomic send, in which each message has its own topic and queue."""
     return encode_atomic(
         [
             AtomicMessage(queue.topic, queue.id, each.sys_flag, each.message.flag, each.properties.encode(), each.body)
@@ -321,27 +327,27 @@ def atomic_body(messages: Iterable[tuple[Queue, Outgoing]]) -> bytes:
 
 
 def atomic_fields(group: str, producer_group: str, born_ms: int) -> dict[str, str]:
-    """The ext fields of an atomic send to a replica group, without the producer's sequence."""
+    """Return an atomic send's header fields, without the producer's sequence."""
     return {"producerGroup": producer_group, "bornTimestamp": str(born_ms), "bname": group}
 
 
-# From bytes
+# Decoding
 
 
 def decode_records(body: bytes, queue: Queue, wanted: Filter, owner: MessageOwner) -> list[Received]:
-    """The messages in a pull answer that the filter wants, in order. Raises `RecordError` when it is damaged."""
+    """Decode the messages of a pull response that match the filter. Raises `RecordError` if it is corrupt."""
     tags = tags_of(wanted)
     found = [decode_record(record, queue, tags, owner) for record in unpack_records(body)]
     return [message for message in found if message is not None]
 
 
 def tags_of(wanted: Filter) -> frozenset[str]:
-    """The tags that the client has to compare; empty for all messages."""
+    """Return the tags that the client must check, or an empty set if there are none to check."""
     return wanted.names if isinstance(wanted, Tag) else frozenset()
 
 
 def decode_record(record: Record, queue: Queue, tags: frozenset[str], owner: MessageOwner) -> Received | None:
-    """None if the message has none of the `tags`."""
+    """Decode one record. Return None if `tags` is not empty and does not contain its tag."""
     properties = parse(record.properties)
     tag = properties.get("TAGS")
     if tags and tag not in tags:
@@ -374,7 +380,7 @@ def decode_record(record: Record, queue: Queue, tags: frozenset[str], owner: Mes
 
 
 def _topic(record: Record, queue: Queue, properties: Mapping[str, str]) -> str:
-    """The topic to which the message was sent. Outside retry and dead-letter topics, any producer may claim one."""
+    """Return the original topic. Any producer can set RETRY_TOPIC, so trust it only in retry and dead-letter topics."""
     if "RETRY_TOPIC" in properties and is_derived(record.topic.decode(errors="replace")):
         return properties["RETRY_TOPIC"]
     return queue.topic or record.topic.decode(errors="replace")
@@ -390,9 +396,9 @@ def _body(record: Record, queue: Queue) -> bytes:
     try:
         return decompress(record.body, record.sys_flag)
     except (RecordError, BadRequest) as error:
-        # Dropping it would lose a message silently; refusing it would stop the queue for good.
+        # Dropping the message would lose it silently, and raising would block its queue forever.
         log.error(
-            "compressed body cannot be expanded, delivered as it is",
+            "cannot decompress message body, delivering it unchanged",
             extra={"queue": str(queue), "offset": record.queue_offset, "error": error},
         )
         return bytes(record.body)

@@ -1,6 +1,7 @@
-"""Members of one consumer group that subscribe differently lose messages: each filters the share that it gets.
+"""Detection of consumer group members that subscribe differently.
 
-Brokers report such groups in their responses to heartbeats. The client warns, and with `strict_filter` does not join.
+Such a group loses messages, because each member applies its own filter to its share of them. Brokers report the
+conflict in their heartbeat responses. The client logs a warning, or with `strict_filter` does not join.
 """
 
 from __future__ import annotations
@@ -16,19 +17,19 @@ __all__ = ["ConflictReport", "FilterConflicts", "require_no_conflict"]
 log = library_log(__name__)
 
 ConflictReport: TypeAlias = "Mapping[str, str] | None"
-"""One broker's description of each group with a conflict; None if the broker does not check."""
+"""One broker's description of the conflict in each group, or None if the broker does not check."""
 
-_ADVICE = "give all members the same topics and filters, or each kind a group of its own"
+_ADVICE = "give all members the same topics and filters, or use separate consumer groups"
 
 
 class FilterConflicts:
-    """Warns once of each conflict."""
+    """A logger that warns once about each conflict."""
 
     def __init__(self) -> None:
         self._logged: dict[str, str] = {}
 
     def note(self, reports: Sequence[ConflictReport]) -> None:
-        """Take the reports of one round of heartbeats."""
+        """Process the reports from one round of heartbeats."""
         found = {group: text for report in reports for group, text in (report or {}).items()}
         for group, text in found.items():
             if self._logged.get(group) != text:
@@ -46,7 +47,7 @@ def require_no_conflict(group: str, reports: Sequence[ConflictReport]) -> None:
     if not checked:
         raise BadRequest(
             f"strict_filter: no broker has compared the members of {group}",
-            advice="start or upgrade the brokers, or leave the option out",
+            advice="start or upgrade the brokers, or omit the option",
         )
     for report in checked:
         if group in report:

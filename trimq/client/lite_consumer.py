@@ -1,13 +1,7 @@
-"""The consumer of lite topics: a pop consumer that chooses, while it runs, which channels of one topic it reads.
+"""The lite consumer: a pop consumer for a changing set of channels within one topic.
 
-    async with mq.lite("replies", group="web") as replies:
-        await replies.subscribe("session-7")
-        async for message in replies:
-            async with message:
-                ...
-
-The brokers deliver one message of a lite topic at a time, in order; a failed one comes again before the next. Every
-replica group of the parent topic gets the whole subscription, and gets it again every 30 s while the consumer polls.
+Every replica group of the parent topic receives the whole subscription, which is resent every 30 s while the consumer
+polls.
 """
 
 from __future__ import annotations
@@ -69,7 +63,16 @@ class _LitePopApi(PopApi):
 
 
 class LiteConsumer(PopConsumer):
-    """See the module docstring. Made by `Client.lite`."""
+    """A pop consumer of lite topics, which are channels within one parent topic. Use `Client.lite` to open one.
+
+        async with mq.lite("replies", group="web") as replies:
+            await replies.subscribe("session-7")
+            async for message in replies:
+                async with message:
+                    ...
+
+    The messages of each lite topic are delivered one at a time, in order. A failed message is retried before the next.
+    """
 
     def __init__(
         self, instance: Instance, options: PopOptions, tasks: anyio.abc.TaskGroup, initial: Collection[str]
@@ -81,27 +84,33 @@ class LiteConsumer(PopConsumer):
         self._names: set[str] = set()
         self._api = _LitePopApi(instance, options.group, self._client_id, self._names)
         self._synced: dict[str, float] = {}
-        """Replica group → when it last got the whole subscription."""
+        """The time at which each replica group last received the whole subscription."""
         self._changing = anyio.Lock()
 
     @property
     def lite_topics(self) -> frozenset[str]:
-        """Those that it subscribes to. In an exclusive group, one that another consumer takes over disappears."""
+        """The subscribed lite topics. In an exclusive group, one is removed when another consumer takes it over."""
         return frozenset(self._names)
 
     async def subscribe(self, *lite_topics: str, start: Position | None = None) -> None:
-        """Receive these lite topics too, whether or not they have messages yet; `"*"` stands for all.
+        """Subscribe to more lite topics, which need not have any messages yet. `"*"` subscribes to all.
 
-        The consumer group continues where it is, which for a new lite topic is its first message. `start` moves it: to
-        an end, a time, or the `offset` of a message. Raises `BadRequest` for a bad name, and `BrokerError` past the
-        group's quota.
+        By default the consumer group continues at its current position, or at the first message of a new lite topic.
+        `start` moves it to `Start.FIRST`, `Start.LAST`, a time, or the `offset` of a message.
+
+        Raises:
+            BadRequest: if a name is invalid.
+            BrokerError: if the consumer group's quota is exceeded.
         """
         names = [name if name == ALL_LITE_TOPICS else check_lite_topic(name) for name in lite_topics]
         option = None if start is None else _offset_option(start)
         await self._change(partial(self._send, "PARTIAL_ADD", names, option), partial(self._names.update, names))
 
     async def unsubscribe(self, *lite_topics: str) -> None:
-        """Stop receiving these. Messages that have arrived are still handed out, and later ones wait for the group."""
+        """Unsubscribe from lite topics.
+
+        Messages that were already fetched are still delivered. Later ones stay on the broker for the consumer group.
+        """
         names = sorted(self._names.intersection(lite_topics))
         await self._change(
             partial(self._send, "PARTIAL_REMOVE", names, None), partial(self._names.difference_update, names)
@@ -109,12 +118,12 @@ class LiteConsumer(PopConsumer):
 
     async def _change(self, send: Callable[[str], Awaitable[None]], note: Callable[[], None]) -> None:
         if self._stopped:
-            raise BadRequest("the consumer is closed", advice="subscribe inside its block")
+            raise BadRequest("the consumer is closed", advice="subscribe inside its `async with` block")
         async with self._changing:
             try:
                 await side_by_side(send, self._replica_groups(), most=GROUPS_AT_ONCE)
             except BaseException:
-                self._synced.clear()  # some may have made the change
+                self._synced.clear()  # some replica groups may have applied the change
                 raise
             note()
 
@@ -139,7 +148,9 @@ class LiteConsumer(PopConsumer):
     async def _discover(self) -> None:
         self._instance.routes.want(self._parent)
         if await self._instance.routes.refresh(self._parent) is None:
-            raise NoRoute(f"there is no topic {self._parent!r}", advice="create it with create_topic(name, lite=True)")
+            raise NoRoute(
+                f"topic {self._parent!r} does not exist", advice="create it with create_topic(name, lite=True)"
+            )
         await self.subscribe(*self._initial)
 
     async def _pop(self, addr: str, group: str, topic: str, wanted: Filter, start: Start, attempt: str) -> None:
@@ -151,7 +162,7 @@ class LiteConsumer(PopConsumer):
 
     async def _leave(self) -> None:
         await super()._leave()
-        with anyio.move_on_after(GOODBYE_S, shield=True), suppress(TrimqError):  # else it expires at the brokers
+        with anyio.move_on_after(GOODBYE_S, shield=True), suppress(TrimqError):  # on failure, it expires on the brokers
             await side_by_side(
                 partial(self._send, "COMPLETE_REMOVE", [], None), self._replica_groups(), most=GROUPS_AT_ONCE
             )
@@ -168,5 +179,5 @@ def _offset_option(start: object) -> OffsetOption:
 
 
 def open_lite_consumer(instance: Instance, options: LiteOptions) -> AbstractAsyncContextManager[LiteConsumer]:
-    """A lite consumer for the length of the block, which ends as a pop consumer's does."""
+    """Open a lite consumer for the duration of the block. It closes like a pop consumer."""
     return open_pop_consumer(instance, options.pop, partial(LiteConsumer, initial=options.lite_topics))

@@ -1,4 +1,4 @@
-"""Errors and warnings for common first mistakes, where Python's own would not name the remedy."""
+"""Helpful errors and warnings for common beginner mistakes, where Python's own would not suggest a fix."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ F = TypeVar("F", bound=Callable[..., object])
 
 
 class _Unentered:
-    """A context manager that says how to enter it when it is used as anything else."""
+    """A base for context managers, which explains how to enter them when they are used in any other way."""
 
     _advice: str
 
@@ -29,7 +29,7 @@ class _Unentered:
 
 
 class AsyncBlock(_Unentered, Generic[T]):
-    """The result of `call`, for `async with`."""
+    """The async context manager that the function `call` returns."""
 
     def __init__(self, manager: AbstractAsyncContextManager[T], call: str, name: str) -> None:
         self._manager = manager
@@ -50,7 +50,7 @@ class AsyncBlock(_Unentered, Generic[T]):
 
 
 class Block(_Unentered, Generic[T]):
-    """The result of `call`, for `with`."""
+    """The synchronous context manager that the function `call` returns."""
 
     def __init__(self, manager: AbstractContextManager[T], call: str, name: str) -> None:
         self._manager = manager
@@ -71,9 +71,9 @@ class Block(_Unentered, Generic[T]):
 
 
 def explains_missing_body(method: F) -> F:
-    """Let `send(message)` reach the method, with a body of None, so that its error can say what to write instead.
+    """Default the body to None, so that `send(message)` reaches the method and gets a helpful error.
 
-    The declared signature stays, and correct calls pay nothing.
+    The declared signature is unchanged, and correct calls have no overhead.
     """
     function: Any = method
     function.__signature__ = inspect.signature(method)
@@ -85,7 +85,7 @@ _ASYNCIO_UNDER_TRIO = ("no running event loop", "no current event loop", "unreco
 
 
 def needs_asyncio(error: BaseException) -> bool:
-    """Whether an error, or its cause, is the one that an asyncio call raises under Trio."""
+    """Return whether an error, or its cause, is the one that an asyncio call raises under Trio."""
     if isinstance(error, BaseExceptionGroup):
         return any(map(needs_asyncio, error.exceptions))
     if isinstance(error, RuntimeError | TypeError) and any(text in str(error) for text in _ASYNCIO_UNDER_TRIO):
@@ -95,7 +95,7 @@ def needs_asyncio(error: BaseException) -> bool:
 
 
 def similar_topic(missing: str, existing: Iterable[str]) -> str | None:
-    """An existing topic of which `missing` looks like a misspelling. `shard-1` and `shard-2` do not."""
+    """Return an existing topic that `missing` may be a typo of, or None. `shard-1` and `shard-2` do not match."""
     wanted = _folded(missing)
     for name in existing:
         other = _folded(name)
@@ -109,7 +109,7 @@ def _folded(name: str) -> str:
 
 
 def _is_one_typo(one: str, other: str) -> bool:
-    """One letter added, dropped, replaced or swapped with the next, within a word of four or more."""
+    """Return whether one letter was added, dropped, replaced or transposed, in a word of four or more letters."""
     if abs(len(one) - len(other)) > 1:
         return False
     words, others = one.split("-"), other.split("-")

@@ -1,26 +1,10 @@
-"""The words of the client library: messages, queues, receipts, filters, and a message that came.
+"""The value types of the client library: messages, queues, receipts, filters and received messages.
 
-A `Message` carries its unique id (RocketMQ's UNIQ_KEY) from the moment it is made, and remembers where it was first
-sent. That is what makes "send the same Message again" safe: the second attempt goes to the same replica group and
-asks it to look the id up before storing anything.
+A `Message` gets its unique id (RocketMQ's UNIQ_KEY) when it is created, and records the queue that it was first sent
+to. This makes it safe to send the same object again: the retry goes to the same replica group, which looks up the id
+before it stores anything.
 
-A `Received` message is acknowledged by leaving its block:
-
-    async for message in consumer:
-        async with message:
-            ...                       # leaving normally acknowledges
-
-Raising `Retry` asks for it again later, `DeadLetter` puts it aside for good, any other exception counts as a failed
-attempt (logged, delivered again later, after `max_attempts` dead-lettered). Cancellation does nothing: the message
-is delivered again to whoever reads the queue next.
-
-Nothing here opens a connection: a `Received` hands its outcome to its `MessageOwner`, the consumer that it came from.
-
-`quick_init` makes these values three times as fast.
-A frozen dataclass sets each field through a call that goes round its own lock. That was a fifth of what a message cost
-its sender, and more of what it cost its consumer. Here a new object belongs to an open subclass until its fields are
-set, and they are set as those of any other object. The constructor is written for its class, as `dataclasses` writes
-its own: one that takes any arguments and hands them on costs as much again.
+This module does no I/O. A `Received` message passes its outcome to its `MessageOwner`, the consumer that delivered it.
 """
 
 from __future__ import annotations
@@ -77,7 +61,13 @@ T = TypeVar("T")
 
 
 def quick_init(made: type[T]) -> type[T]:
-    """Decorate a dataclass with `frozen` and `slots`. Its subclasses keep the constructor that they have."""
+    """Give a dataclass with `frozen` and `slots` a constructor that is three times as fast.
+
+    A frozen dataclass sets each field through `object.__setattr__`, which would be a fifth of the cost of sending a
+    message and more of consuming one. Here the new object belongs to a mutable subclass until its fields are set by
+    plain assignment. The constructor is generated for each class, as in `dataclasses`, because a generic one that
+    forwards its arguments would double the cost. Subclasses keep the constructor that they have.
+    """
     lock_free = {"__slots__": (), "__setattr__": object.__setattr__, "__delattr__": object.__delattr__}
     opened = type(made.__name__, (made,), lock_free)
     known: dict[str, Any] = {"MADE": made, "OPENED": opened, "SET": object.__setattr__, "ABSENT": MISSING}
@@ -114,27 +104,31 @@ def quick_init(made: type[T]) -> type[T]:
 
 
 set_default_source(IdSource(random.Random(), SystemClock()))
-"""Importing this module makes `Message(...)` work without an id. A simulator's `ID_SOURCE` goes before this default."""
+"""Importing this module lets `Message(...)` generate its id. A simulator's `ID_SOURCE` overrides this default."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Queue:
-    """One queue: the unit of order and of assignment. Sorts by topic, replica group, number."""
+    """A partition of a topic: the unit of ordering, and of assignment to consumers.
+
+    Queues sort by topic, replica group and id.
+    """
 
     topic: str
     group: str
-    """The replica group that holds it (RocketMQ's brokerName)."""
+    """The replica group that stores the queue (RocketMQ's brokerName)."""
     id: int
-    """Its number inside the group, from 0."""
+    """The queue's number within the replica group, starting from 0."""
 
     def __str__(self) -> str:
         return f"{self.topic}@{self.group}:{self.id}"
 
 
 class SendStatus(IntEnum):
-    """How safe a stored message is. Everything here means *stored*; only `OK` means replicated as configured.
+    """The durability of a stored message.
 
-    The values are RocketMQ's response codes. A Raft group answers `OK` or an error, never one of the others.
+    Every status means that the message was stored, but only `OK` means that it was flushed and replicated as
+    configured. A Raft group returns `OK` or an error, never another status. The values are RocketMQ's response codes.
     """
 
     OK = 0
@@ -146,28 +140,28 @@ class SendStatus(IntEnum):
 @quick_init
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """A stored message: where it is."""
+    """The result of a successful send: where the message is stored."""
 
     id: str
     """The message's unique id (UNIQ_KEY)."""
     queue: Queue
     offset: int
-    """Its place in the queue; -1 when a duplicate's first copy has expired from the log."""
+    """The message's offset in the queue, or -1 for a duplicate whose first copy has expired from the log."""
     status: SendStatus
     duplicate: bool
-    """True when this send found the message already stored, and stored nothing."""
+    """True if the message was already stored, so that this send was deduplicated."""
     at: datetime
-    """When the answer came, by this machine's clock."""
+    """The time at which the response arrived, by the client's clock."""
     offset_id: str = ""
-    """RocketMQ's offset message id (broker address and log position), as the broker gave it."""
+    """RocketMQ's offset message id (broker address and log position), as returned by the broker."""
     leader: str = ""
-    """`ip:port` of the broker that answered."""
+    """The `ip:port` of the broker that responded."""
     recall_handle: str = ""
-    """Of a message with `delay` or `at`: what `Producer.recall` needs to cancel it."""
+    """The handle that `Producer.recall` uses to cancel a message that was sent with `delay` or `at`."""
 
 
 class BodyReader:
-    """Decodes the `body` of the class that inherits it."""
+    """A mixin that decodes the `body` attribute as text or JSON."""
 
     __slots__ = ()
 
@@ -181,11 +175,11 @@ class BodyReader:
 
     @property
     def text(self) -> str:
-        """The body as UTF-8 text. Raises `InvalidBody`."""
+        """The body, decoded as UTF-8. Raises `InvalidBody` if it is not valid UTF-8."""
         try:
             return self._bytes.decode()
         except UnicodeDecodeError as error:
-            raise InvalidBody(f"not a str: {error}") from error
+            raise InvalidBody(f"the body is not valid UTF-8: {error}") from error
 
     @overload
     def json(self, type: type[T], /) -> T: ...
@@ -194,16 +188,19 @@ class BodyReader:
     def json(self, type: Any = ..., /) -> Any: ...
 
     def json(self, type: Any = Any, /) -> Any:
-        """Decode the body as JSON, and validate it as `type` if one is given. Raises `InvalidBody`.
+        """Decode the body as JSON, and validate it against `type` if one is given.
 
-        `type` is a dataclass, a `TypedDict`, a msgspec or pydantic model, or an annotation such as `list[Order]`.
+        `type` can be a dataclass, a `TypedDict`, a msgspec or pydantic model, or an annotation such as `list[Order]`.
+
+        Raises:
+            InvalidBody: if the body is not valid JSON, or does not match `type`.
         """
         decode = decoder(type)
         try:
             return decode(self._bytes.removeprefix(BOM_UTF8))
         except (ValueError, RecursionError) as error:
-            wanted = "JSON" if type is Any else f"a {getattr(type, '__name__', type)}"
-            raise InvalidBody(f"not {wanted}: {error}") from error
+            wanted = "JSON" if type is Any else f"{getattr(type, '__name__', type)}"
+            raise InvalidBody(f"cannot decode the body as {wanted}: {error}") from error
 
 
 class MessageFields(TypedDict, total=False):
@@ -227,46 +224,54 @@ class MessageFields(TypedDict, total=False):
 @quick_init
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Message(BodyReader):
-    """One message to send. Immutable; sending the *same object* twice stores it once (inside one replica group).
+    """An immutable message to send.
 
-    `order_key`: messages with the same key go to the same queue and keep their order. At most one of `delay`, `at` and
-    `delay_level` says when it is delivered; nothing is delivered before its time.
+    The body must be bytes; use `Message.of` for text and objects. Set at most one of `delay`, `at` and `delay_level`. A
+    delayed message is never delivered early.
+
+    Each `Message` has a unique `id`. If a send ends with `SendUnknown`, send the *same object* again: its replica group
+    deduplicates it, so it is stored once.
     """
 
     topic: str
     body: bytes
     tag: str | None = None
     keys: Sequence[str] = ()
-    """Business keys, each indexed for look-up. They hold no spaces."""
+    """Values for finding the message later, such as an order number. Each is indexed, and must not contain spaces."""
     order_key: str | None = None
     lite_topic: str | None = None
-    """Its channel in a topic that was created with `lite=True` (`Client.lite`). It also serves as the order key."""
+    """The message's channel in a topic created with `lite=True` (see `Client.lite`). It also acts as the order key."""
     delay: timedelta | None = None
-    """Deliver it so long after the broker took it, to the millisecond (RocketMQ: from 5.0 on)."""
+    """Deliver the message this long after the broker accepts it, with millisecond precision."""
     at: datetime | None = None
-    """Deliver it at this time, by the broker's clock; a time that is over means at once. An Apache broker before 5.0
-    knows neither; the message is not given to it (`BadRequest`)."""
+    """Deliver the message at this time, by the broker's clock, or immediately if the time is in the past.
+
+    RocketMQ brokers before 5.0 support neither `at` nor `delay`, and a send to them raises `BadRequest`.
+    """
     delay_level: int | None = None
-    """Deliver it after the time of one of the broker's delay levels (`messageDelayLevel`), from 1. All versions."""
+    """Deliver the message after one of the broker's `messageDelayLevel` delays, numbered from 1.
+
+    All RocketMQ versions support this.
+    """
     priority: int | None = None
-    """From 0 on; pop consumers get higher ones first. For a topic that was created with `priority=True`."""
+    """The priority, 0 or higher, in a topic created with `priority=True`. Pop consumers get higher ones first."""
     ttl: timedelta | None = None
-    """Time to live: so long after it was sent, brokers of ours stop delivering it. A delay is part of that time."""
+    """The time to live, counted from the send and including any delay. trimq brokers do not deliver it afterwards."""
     properties: Mapping[str, str] = field(default_factory=dict)
-    """The application's own properties. Names of RocketMQ's own (`TAGS`, `KEYS`, ...) are refused."""
+    """Application-defined headers. RocketMQ's system property names (`TAGS`, `KEYS`, ...) are rejected."""
     id: str = field(default_factory=new_message_id)
     flag: int = 0
-    """RocketMQ's 32-bit user flag, carried as it is."""
+    """RocketMQ's 32-bit application flag, which is passed through unchanged."""
     _sent_to: Queue | None = field(default=None, init=False, repr=False, compare=False)
-    """Where it was first handed to the wire. Set by the producer, once."""
+    """The queue to which the message was first transmitted. Set by the producer."""
     _sent_through: str = field(default="", init=False, repr=False, compare=False)
-    """The replica group of its last atomic send, which a logical `_sent_to` does not name."""
+    """The replica group of the last atomic send, which a logical queue in `_sent_to` does not identify."""
     _carried: Mapping[str, str] | None = field(default=None, init=False, repr=False, compare=False)
-    """Properties of RocketMQ's own that the library sends along (a request's number, say)."""
+    """System properties that the library adds, such as a request's correlation id."""
 
     @staticmethod
     def of(topic: str, body: object, /, **fields: Unpack[MessageFields]) -> Message:
-        """A message with any body that `Client.send` takes: bytes, text as UTF-8, or an object as JSON."""
+        """Create a message from any body that `Client.send` accepts: bytes, text (as UTF-8) or an object (as JSON)."""
         given: object = topic
         if isinstance(given, Message) or isinstance(body, Message):
             raise BadRequest(
@@ -284,19 +289,19 @@ class Message(BodyReader):
 
     @property
     def content_type(self) -> str | None:
-        """The body's media type, if the sender gave one; `application/json` for an object."""
+        """The body's media type, or None if the sender set none. Objects are sent as `application/json`."""
         return self.properties.get(CONTENT_TYPE)
 
 
 @dataclass(frozen=True, slots=True)
 class Tag:
-    """Select by tag: `Tag("paid")`, `Tag("paid || cancelled")`, `Tag("*")` for everything."""
+    """A filter that selects messages by tag: `Tag("paid")`, `Tag("paid || cancelled")`, or `Tag("*")` for all."""
 
     expression: str = "*"
 
     @property
     def names(self) -> frozenset[str]:
-        """The tags named; empty means all."""
+        """The tags in the expression. Empty if it matches all messages."""
         if self.expression.strip() in ("", "*"):
             return frozenset()
         return frozenset(part.strip() for part in self.expression.split("||") if part.strip())
@@ -304,7 +309,7 @@ class Tag:
 
 @dataclass(frozen=True, slots=True)
 class Sql:
-    """Select by a SQL92 condition over properties, evaluated by the broker: `Sql("price > 10 AND colour = 'red'")`."""
+    """A SQL92 filter on message properties, evaluated by the broker: `Sql("price > 10 AND colour = 'red'")`."""
 
     expression: str
 
@@ -312,34 +317,39 @@ class Sql:
 Filter: TypeAlias = "Tag | Sql"
 
 EVERYTHING = Tag("*")
-"""The filter that drops nothing."""
+"""The filter that matches every message."""
 
 
 class Start(Enum):
-    """Where to begin in a queue that this consumer group has never read."""
+    """The position at which a consumer group starts in a queue that it has never read."""
 
     FIRST = "first"
-    """The oldest message still kept."""
+    """Start at the oldest retained message."""
     LAST = "last"
-    """Behind the newest message there is now: only what comes from here on."""
+    """Start after the newest message, which skips all existing messages."""
 
 
 Position: TypeAlias = "int | Start | datetime"
-"""An offset, an end of the queue, or the first message stored at or after a time."""
+"""A position in a queue: an offset, the start or end, or the first message stored at or after a time."""
 
 
 def _pause(after: object) -> timedelta:
-    """Refused where it is raised, a wrong pause fails one handler; where it is used, it would end the consumer."""
+    """Validate a delay early, so that a bad one fails a single handler and not the whole consumer."""
     if not isinstance(after, timedelta):
-        raise BadRequest(f"after is {type(after).__name__}, not timedelta", advice="pass timedelta(seconds=...)")
+        raise BadRequest(f"after must be a timedelta, got {type(after).__name__}", advice="pass timedelta(seconds=...)")
     return after
 
 
 class Retry(Exception):
-    """Raise it in a message's block: deliver this message again, after a while.
+    """Raise this in a handler, or in a message's `async with` block, to retry the message later.
 
-    `after` is rounded up to one of the broker's delay levels (1 s, 5 s, 10 s, 30 s, 1 min, ...); without it the group's
-    retry policy decides, by default from 10 s to 2 h.
+    The delivery counts as a failed attempt.
+
+    Args:
+        reason: Why the attempt failed.
+        after: The delay before the retry. By default the consumer group's retry policy applies, which backs off from 10
+            s to 2 h unless it was changed. When a push consumer retries through the broker, the delay is rounded up to
+            a delay level (1 s, 5 s, 10 s, 30 s, 1 min, ... 2 h).
     """
 
     def __init__(self, reason: str = "", *, after: timedelta | None = None) -> None:
@@ -348,9 +358,10 @@ class Retry(Exception):
 
 
 class Suspend(Exception):
-    """Raise it in a message's block: not now. The message comes again after a while, as the same attempt.
+    """Raise this in a handler, or in a message's `async with` block, to postpone the message without using an attempt.
 
-    For an ordered consumer the whole queue rests meanwhile (RocketMQ's SUSPEND_CURRENT_QUEUE_A_MOMENT, one second).
+    The message is redelivered after the delay `after`. An ordered consumer pauses the whole queue meanwhile, like
+    RocketMQ's SUSPEND_CURRENT_QUEUE_A_MOMENT.
     """
 
     def __init__(self, reason: str = "", *, after: timedelta = timedelta(seconds=1)) -> None:
@@ -359,7 +370,10 @@ class Suspend(Exception):
 
 
 class DeadLetter(Exception):
-    """Raise it in a message's block: this message can never be processed; move it to the group's dead letters."""
+    """Raise this in a handler, or in a message's `async with` block, if the message can never be processed.
+
+    The message moves to the consumer group's dead-letter queue, with `reason`, and is not retried.
+    """
 
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason)
@@ -367,11 +381,14 @@ class DeadLetter(Exception):
 
 
 class InvalidBody(DeadLetter, ValueError):
-    """A body cannot be decoded as requested. No retry can change that, so if uncaught it makes a dead letter."""
+    """Raised when a message body cannot be decoded as requested.
+
+    A retry cannot help, so the message becomes a dead letter if the handler does not catch this.
+    """
 
 
 class MessageOwner(Protocol):
-    """Where a message came from and goes back to: the consumer that handed it out."""
+    """The consumer that delivered a message, and that acts on its outcome."""
 
     def entered(self, message: Received) -> None: ...
 
@@ -393,94 +410,130 @@ class MessageOwner(Protocol):
 @quick_init
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Received(Message):
-    """A message as it was stored."""
+    """A message that was read from a queue.
+
+    Process it in an `async with` block:
+
+        async for message in consumer:
+            async with message:
+                ...
+
+    The way that the block ends determines what happens to the message:
+
+    - Normal exit: it is acknowledged.
+    - `Retry`, `Suspend` or `DeadLetter`: it is retried, postponed or dead-lettered.
+    - Any other exception: the exception is logged, and the message is retried. After the last attempt it becomes a dead
+      letter.
+    - Cancellation: it stays unacknowledged, and is redelivered to this consumer or another.
+
+    The block suppresses these exceptions, but not cancellation. Instead of using a block, you can call `ack`, `retry`,
+    `release` or `dead_letter`.
+    """
 
     queue: Queue
-    """Where it was read; its `topic` stays the original one when it comes back through a retry queue."""
+    """The queue that the message was read from. For a retry this may be a retry queue; `topic` is still the original.
+    """
     offset: int
-    """Its place in that queue."""
+    """The message's offset in `queue`."""
     attempt: int
-    """1 for the first delivery, one more for each retry."""
+    """The delivery attempt: 1 for the first delivery, and one more for each retry."""
     position: int
-    """Its place in the replica group's log."""
+    """The message's position in the replica group's log."""
     born_ms: int
     stored_ms: int
     born_host_bytes: bytes
     offset_id: str
     """RocketMQ's offset message id."""
     all_properties: dict[str, str] = field(repr=False)
-    """Every property as stored, RocketMQ's own included."""
+    """All stored properties, including RocketMQ's system properties."""
     _home: MessageOwner = field(repr=False, compare=False)
     _operation: Operation | None = field(default=None, init=False, repr=False, compare=False)
     """The telemetry context and span, while the message's block runs."""
     _returned: bool = field(default=False, init=False, repr=False, compare=False)
-    """It was retried, released or rejected, so the end of its block does not acknowledge it."""
+    """True once the message was retried, released or dead-lettered, so that leaving its block does not ack it."""
 
     @property
     def born_at(self) -> datetime:
-        """When the producer made it, by the producer's clock (UTC)."""
+        """The time at which the producer sent the message, by the producer's clock, in UTC."""
         return from_ms(self.born_ms)
 
     @property
     def stored_at(self) -> datetime:
-        """When it was stored, by the leader's clock (UTC)."""
+        """The time at which the message was stored, by the leader's clock, in UTC."""
         return from_ms(self.stored_ms)
 
     @property
     def born_host(self) -> str:
-        """`ip:port` of the producer as the broker saw it."""
+        """The producer's `ip:port`, as seen by the broker."""
         return host_text(self.born_host_bytes)
 
     async def ack(self) -> bool:
-        """This message is done with. Acknowledging twice is harmless.
+        """Acknowledge the message, which marks it as processed. Acknowledging twice is harmless.
 
-        A pop consumer's acknowledgement is durable when this returns True; False says that it came too late and the
-        message comes again. Of one that was acknowledged before, a leader newer than its pop says False as well: it
-        cannot tell the two apart. So does one that has deleted the topic or the consumer group. Raises `TrimqError`
-        when the outcome is not known.
+        Returns:
+            For a pop consumer, True once the acknowledgement is durable, and False if it came too late, so that the
+            message will be redelivered. The result is also False if the topic or consumer group was deleted, and for a
+            repeated acknowledgement after a failover, which the new leader cannot distinguish from a late one.
+            For a push consumer, False if the queue was revoked or its offset was reset since the delivery.
+
+        Raises:
+            TrimqError: if the outcome is unknown.
         """
         if self.attempt > 1:
             report_recovery(self.id)
         return await self._home.acknowledge(self)
 
     async def extend(self, by: timedelta) -> None:
-        """Keep it for so long from now on (pop consumers: longer invisible to others). Raises `TrimqError`.
+        """Keep a popped message invisible to other consumers until `by` from now.
 
-        What a push consumer holds it holds for as long as it reads the queue: there is nothing to extend.
+        This does nothing for a push consumer, which holds its messages for as long as it owns their queue.
+
+        Raises:
+            BadRequest: if the invisible time has already expired, or `by` is not between 0 and 12 hours.
+            TrimqError: if the request fails.
         """
         await self._home.extend(self, by)
 
     async def retry(self, after: timedelta | None = None) -> None:
-        """Hand it back, to be delivered again later; see `Retry`. Raises `TrimqError` when the broker did not take it.
+        """Count this attempt as failed, and have the message redelivered later. See `Retry` for `after`.
 
-        Cancelled meanwhile: it stays unacknowledged and is delivered again.
+        If the call is cancelled, the message stays unacknowledged and is redelivered.
+
+        Raises:
+            TrimqError: if the broker did not accept the request.
         """
         await self._home.send_back(self, after, Failure())
         object.__setattr__(self, "_returned", True)
 
     async def release(self, after: timedelta = timedelta(0)) -> None:
-        """Give it back unprocessed: it comes again after this time, as the same attempt. Raises `TrimqError`.
+        """Return the message unprocessed. It is redelivered after the delay `after`, without using an attempt.
 
-        A pop consumer's message then goes to any member of the group, a push consumer's to the same consumer.
+        A popped message may then go to any member of the group. A push consumer's message goes to the same consumer.
+
+        Raises:
+            TrimqError: if the request fails.
         """
         await self._home.suspend(self, _pause(after))
         object.__setattr__(self, "_returned", True)
 
     async def dead_letter(self, reason: str = "") -> None:
-        """Move it to the consumer group's dead letters, which keep the first 1,024 bytes of the reason."""
+        """Move the message to the consumer group's dead-letter queue, with the first 1,024 bytes of `reason`."""
         await self._home.put_aside(self, Failure(reason))
         object.__setattr__(self, "_returned", True)
 
     @property
     def wants_reply(self) -> bool:
-        """Whether it is a request: somebody waits for `reply`."""
+        """True if the message is a request, whose sender expects a `reply`."""
         return CORRELATION_ID in self.all_properties and REPLY_TO_CLIENT in self.all_properties
 
     async def reply(self, body: object, *, tag: str | None = None, properties: Mapping[str, str] | None = None) -> None:
-        """Answer a request (`Client.request`): returns when the client that asked has the reply.
+        """Reply to a request from `Client.request`, and wait until the requesting client has received the reply.
 
-        Sent again until then, as long as the caller's deadline allows. Raises `BadRequest` when nobody waits for one,
-        `BrokerError` when the client that asked is gone.
+        `body` is encoded as in `Client.send`. The reply is retried until the caller's deadline.
+
+        Raises:
+            BadRequest: if the message is not a request.
+            BrokerError: if the requesting client has disconnected.
         """
         reply = Message.of(self.topic, body, properties=properties or {})
         await self._home.reply(self, reply.body, tag, reply.properties)
@@ -517,13 +570,13 @@ class Received(Message):
             elif isinstance(error, Exception):
                 report_failure(error, self.id)
                 log.warning(
-                    "handler failed, message is delivered again later",
+                    "handler failed, the message will be retried",
                     extra={"topic": self.topic, "id": self.id, "queue": str(self.queue), "attempt": self.attempt},
                     exc_info=error,
                 )
                 await owner.send_back(self, None, Failure.of(error))
             else:
-                return False  # cancelled, or the process is going down
+                return False  # cancelled, or the process is exiting
             return True
         finally:
             if self._operation is not None:
@@ -534,45 +587,45 @@ class Received(Message):
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What one read of a queue gave."""
+    """The result of one read from a queue."""
 
     messages: Sequence[Received]
     next_offset: int
-    """Read on from here. It may be past the last message when the filter dropped some."""
+    """The offset to read next. It can be well past the last message, if the filter skipped some."""
     first_offset: int
-    """The oldest offset still kept."""
+    """The oldest retained offset of the queue."""
     end_offset: int
-    """One past the newest."""
+    """The offset after the newest message of the queue."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rebalance:
-    """A change of the queues that a consumer holds."""
+    """A change in the queues that are assigned to a consumer."""
 
     gained: frozenset[Queue]
     lost: frozenset[Queue]
     assignment: frozenset[Queue]
-    """All queues held after the change."""
+    """All queues that are assigned after the change."""
 
 
 @dataclass(frozen=True, slots=True)
 class Timed:
-    """A message that waits for its time."""
+    """A delayed message that has not been delivered yet."""
 
     id: str
     topic: str
     group: str
-    """The replica group that holds it."""
+    """The replica group that stores it."""
     queue: int
-    """Where it goes."""
+    """The id of the queue that it will be delivered to."""
     due: datetime
     keys: tuple[str, ...]
     tag: str | None
     sent: datetime
-    """When its producer made it, by the producer's clock."""
+    """The time at which it was sent, by the producer's clock."""
     body_bytes: int
     rolled: int
-    """How often it was placed anew: messages that wait for more than 36 hours are."""
+    """The number of times that it was rolled over, which happens to messages that wait for more than 36 hours."""
     recall_handle: str
 
 
@@ -581,10 +634,10 @@ _LATEST_MS = 32_503_680_000_000
 
 
 def from_ms(ms: int) -> datetime:
-    """Milliseconds since 1970 as an aware UTC time. A producer may claim any birth time, so it is clamped."""
+    """Convert Unix milliseconds to a UTC datetime. The value is clamped, since a producer can send any timestamp."""
     return datetime.fromtimestamp(min(max(ms, 0), _LATEST_MS) / 1000, tz=UTC)
 
 
 def to_ms(when: datetime) -> int:
-    """Milliseconds since 1970; a naive time is taken as local time, as `datetime.timestamp` does."""
+    """Convert a datetime to Unix milliseconds. A naive datetime is local time, as in `datetime.timestamp`."""
     return round(when.timestamp() * 1000)

@@ -1,11 +1,11 @@
-"""Persists a consumer's offsets, at the brokers or in a file: changes every five seconds, and everything on exit.
+"""Storage of a consumer's offsets, on the brokers or in a file. Changes are saved every five seconds and on exit.
 
 `OffsetStore` commits the offsets of a consumer group. A broker responds once an update is durable in its replica group,
-so the store knows what is committed and sends nothing twice. A failed update is retried in the next round. A crash
-loses at most one round, which causes redelivery but never message loss.
+so the store can track what is committed and skip unchanged offsets. A failed update is retried in the next round. A
+crash loses at most one round, which causes redelivery but never message loss.
 
-`LocalOffsets` serves a broadcast consumer: every member reads everything, so the brokers cannot keep its offsets. The
-file is JSON and is replaced atomically. An unreadable file is an error at start-up, never a silent fresh start.
+`LocalOffsets` serves a broadcast consumer. Every member reads every message, so the brokers cannot store its offsets.
+The file is JSON and is replaced atomically. An unreadable file is an error at startup, and is never silently ignored.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ COMMIT_EVERY_S = 5.0
 
 
 PARALLEL = 64
-"""Queues that are taken up, or whose offsets are stored, at the same time."""
+"""The number of queues that are acquired or committed concurrently."""
 
 UidOf = Callable[[Queue], int | None]
-"""The identity of the queue that a consumer's offset belongs to, if it is known."""
+"""A function that returns the uid of the queue that a consumer's offset refers to, or None if it is unknown."""
 
 
 def _unknown(queue: Queue) -> None:
@@ -45,7 +45,7 @@ def _unknown(queue: Queue) -> None:
 
 
 class LocalOffsets:
-    """The offsets of one consumer group in one file."""
+    """The offsets of one consumer, stored in a file."""
 
     def __init__(
         self, path: Path, consumer_group: str, current: Callable[[], Mapping[Queue, int]], uid_of: UidOf = _unknown
@@ -56,11 +56,11 @@ class LocalOffsets:
         self._uid_of = uid_of
         self._known: dict[Queue, int] = {}
         self.uids: dict[Queue, int] = {}
-        """The identities that the offsets belong to."""
+        """The uids of the queues that the offsets refer to."""
         self._written: tuple[dict[Queue, int], dict[Queue, int]] = {}, {}
 
     async def load(self) -> None:
-        """Take over what an earlier run wrote. Raises `BadRequest` for a file that is something else."""
+        """Load the offsets of an earlier run, if the file exists. Raises `BadRequest` if it is invalid."""
         try:
             text = await anyio.to_thread.run_sync(self._path.read_text)
         except FileNotFoundError:
@@ -78,12 +78,12 @@ class LocalOffsets:
 
     def _unusable(self, error: Exception) -> BadRequest:
         return BadRequest(
-            f"{self._path} does not hold the offsets of {self._group!r}: {error}",
-            advice="name another file, or remove this one to begin anew",
+            f"cannot load the offsets of {self._group!r} from {self._path}: {error}",
+            advice="use another file, or delete this one to start over",
         )
 
     def get(self, queue: Queue) -> int | None:
-        """Where to go on; None for a queue that was never read."""
+        """Return the stored offset of a queue, or None if it was never read."""
         return self._known.get(queue)
 
     async def run(self) -> None:
@@ -93,7 +93,7 @@ class LocalOffsets:
             await self.flush()
 
     async def flush(self, queues: Mapping[Queue, int] | None = None) -> None:
-        """Write what changed; a failure is logged and tried again next time."""
+        """Write the file if anything has changed. A failure is logged, and retried at the next flush."""
         for queue, offset in (self._current() if queues is None else queues).items():
             self._known[queue] = offset
             self.uids.pop(queue, None)
@@ -106,7 +106,7 @@ class LocalOffsets:
         try:
             await anyio.to_thread.run_sync(self._write, text)
         except OSError as error:
-            log.warning("offsets not written", extra={"path": str(self._path), "error": error})
+            log.warning("cannot write the offsets file", extra={"path": str(self._path), "error": error})
         else:
             self._written = state
 
@@ -128,7 +128,7 @@ def _from_rows(rows: list[tuple[str, str, int, int]]) -> dict[Queue, int]:
 
 
 class OffsetStore:
-    """Commits for one consumer group. `current` says how far each assigned queue is consumed."""
+    """The committer of one consumer group's offsets. `current` returns the offset of each assigned queue."""
 
     def __init__(
         self, api: BrokerApi, consumer_group: str, current: Callable[[], Mapping[Queue, int]], uid_of: UidOf = _unknown
@@ -139,15 +139,15 @@ class OffsetStore:
         self._uid_of = uid_of
         self._committed: dict[Queue, int] = {}
         self._turns: dict[Queue, int] = {}
-        """How often somebody else said what is committed: the answer to an older update says nothing then."""
+        """A version per queue, incremented by `assume` and `forget`, so that responses to older commits are ignored."""
 
     def assume(self, queue: Queue, offset: int) -> None:
-        """This offset is what the broker has."""
+        """Record that the broker has this committed offset."""
         self._committed[queue] = offset
         self._turns[queue] = self._turns.get(queue, 0) + 1
 
     def forget(self, queue: Queue) -> None:
-        """The queue went to someone else."""
+        """Discard the cached committed offset of a queue that was released or reset."""
         self._committed.pop(queue, None)
         self._turns[queue] = self._turns.get(queue, 0) + 1
 
@@ -158,7 +158,7 @@ class OffsetStore:
             await self.flush()
 
     async def flush(self, queues: Mapping[Queue, int] | None = None) -> None:
-        """Commit what differs from the broker's state; failures are logged and tried again next time."""
+        """Commit the offsets that have changed. Failures are logged, and retried at the next flush."""
         offsets = self._current() if queues is None else queues
         dirty = [(queue, offset) for queue, offset in offsets.items() if self._committed.get(queue) != offset]
         if not dirty:
@@ -175,7 +175,7 @@ class OffsetStore:
                 except TrimqError as error:
                     failures.append(error)
                 else:
-                    if self._turns.get(queue) == turn:  # else it was reset meanwhile, and the brokers ignored us
+                    if self._turns.get(queue) == turn:  # otherwise it was reset meanwhile, and the commit was ignored
                         self._committed[queue] = offset
 
         async with anyio.create_task_group() as tasks:
@@ -183,5 +183,5 @@ class OffsetStore:
                 tasks.start_soon(commit, queue, offset, uids[queue])
         if failures:
             log.warning(
-                "offsets not committed", extra={"group": self._group, "queues": len(failures), "error": failures[0]}
+                "cannot commit offsets", extra={"group": self._group, "queues": len(failures), "error": failures[0]}
             )

@@ -1,11 +1,10 @@
-"""What operators ask a consumer through a broker: go on from here (220), where are you (221), how are you (307),
-process this message now (309).
+"""Admin requests that a broker relays to a consumer.
 
-`Questions` answers for all consumers of a client. Answers are made on the spot, but for 309: the message is handed to
-the consumer's handler like any other, outside its queues and offsets, and the outcome of its block is the answer.
+They reset its offsets (code 220), query its offsets (221) or its status (307), or have it process one message now
+(309). `Questions` handles them for all consumers of a client, and responds immediately except to 309. That message goes
+to the consumer's handler like any other, but outside its queues and offsets, and the handler's outcome is the response.
 
-`Running` knows how a push consumer works: it counts per message, and reckons rates when somebody asks
-(`mqadmin consumerStatus`). It tells the message trace, too.
+`Running` collects a push consumer's statistics for `mqadmin consumerStatus`. It also feeds the message trace.
 """
 
 from __future__ import annotations
@@ -43,19 +42,19 @@ from trimq.wire.headers.offset import ConsumerStatusHeader, ResetClientHeader
 __all__ = ["ConsumeRates", "Direct", "InspectedConsumer", "Questions", "Running"]
 
 SPAN_S: Final = 60.0
-"""Rates are those of the last minute."""
+"""The window over which rates are computed."""
 
 SAMPLE_S: Final = 5.0
 
 
 class InspectedConsumer(Protocol):
-    """A consumer, as these questions see it."""
+    """The part of a consumer that `Questions` uses."""
 
     group: str
     _ordered: bool
 
     def _reset(self, offsets: Mapping[Queue, int]) -> None:
-        """Go on from these offsets in the queues that are held."""
+        """Seek the assigned queues to these offsets."""
         ...
 
     def positions(self) -> Mapping[Queue, int]: ...
@@ -63,12 +62,12 @@ class InspectedConsumer(Protocol):
     def _running_info(self) -> ConsumerRunningInfo: ...
 
     def _consume(self, message: Received) -> bool:
-        """Hand a message to the handler, ahead of all others; False when there is none."""
+        """Deliver a message ahead of all others. Return False if the consumer is closing."""
         ...
 
 
 class Questions:
-    """Answers for all consumers of one client."""
+    """The handler of admin requests for all consumers of one client."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
@@ -80,17 +79,17 @@ class Questions:
         instance.serve(RequestCode.CONSUME_MESSAGE_DIRECTLY, self._consume)
 
     def add(self, consumer: InspectedConsumer) -> Callable[[], None]:
-        """Answer for a consumer; call what is returned to stop."""
+        """Register a consumer, and return a function that unregisters it."""
         self._consumers.append(consumer)
         return lambda: self._consumers.remove(consumer)
 
     def add_report(self, group: str, report: Callable[[], ConsumerRunningInfo]) -> Callable[[], None]:
-        """The same for a pop consumer: it has no offsets, and answers only 307."""
+        """Like `add`, for a pop consumer, which has no offsets and only reports its status (307)."""
         self._reports.append((group, report))
         return lambda: self._reports.remove((group, report))
 
     def of(self, group: str) -> list[InspectedConsumer]:
-        """This client's consumers in a group."""
+        """Return this client's consumers in a group."""
         return [consumer for consumer in self._consumers if consumer.group == group]
 
     def _reset(self, addr: str, command: Command) -> Command | None:
@@ -104,7 +103,7 @@ class Questions:
         header = ConsumerStatusHeader.from_ext(command.ext)
         consumers = self.of(header.group)
         if not consumers:
-            return _respond(command, ResponseCode.SYSTEM_ERROR, f"no consumer of group {header.group} here")
+            return _respond(command, ResponseCode.SYSTEM_ERROR, f"this client has no consumer of group {header.group}")
         table = {
             MQ(brokerName=queue.group, queueId=queue.id, topic=queue.topic): offset
             for consumer in consumers
@@ -120,26 +119,26 @@ class Questions:
         for name, report in self._reports:
             if name == group:
                 return _respond(command, body=report().to_json())
-        return _respond(command, ResponseCode.SYSTEM_ERROR, f"no consumer of group {group} here")
+        return _respond(command, ResponseCode.SYSTEM_ERROR, f"this client has no consumer of group {group}")
 
     def _consume(self, addr: str, command: Command) -> Command | None:
         group = command.ext.get("consumerGroup", "")
         consumers = self.of(group)
         if not consumers:
-            return _respond(command, ResponseCode.SYSTEM_ERROR, f"no consumer of group {group} here")
+            return _respond(command, ResponseCode.SYSTEM_ERROR, f"this client has no consumer of group {group}")
         owner = Direct(self._instance, addr, command, ordered=consumers[0]._ordered)
         queue = Queue(command.ext.get("topic", ""), command.ext.get("brokerName", ""), 0)
         try:
             (message,) = decode_records(command.body, queue, Tag(), owner)
         except (ProtocolError, BadRequest, ValueError) as error:
-            return _respond(command, ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}")
+            return _respond(command, ResponseCode.SYSTEM_ERROR, f"cannot decode the message: {error}")
         if not consumers[0]._consume(message):
             return _respond(command, ResponseCode.SYSTEM_ERROR, f"the consumer of group {group} is closing")
         return None
 
 
 class Direct:
-    """The home of a message that a broker wants processed once, now: its outcome is the answer."""
+    """The owner of a message that a broker sent for direct processing. It responds with the handler's outcome."""
 
     def __init__(self, instance: Instance, addr: str, command: Command, *, ordered: bool) -> None:
         self._instance = instance
@@ -153,23 +152,23 @@ class Direct:
         self._began = anyio.current_time()
 
     def left(self, message: Received) -> None:
-        """Cancelled without an outcome: the broker's question runs into its time limit."""
+        """Do nothing. If the handler was cancelled without an outcome, the broker's request times out."""
 
     async def acknowledge(self, message: Received) -> bool:
         self._notify("CR_SUCCESS")
         return True
 
     async def extend(self, message: Received, by: timedelta) -> None:
-        """Nobody else gets it meanwhile."""
+        """Do nothing: the message has no lease."""
 
     async def suspend(self, message: Received, after: timedelta) -> None:
-        self._notify("CR_LATER", "the handler wants its queue to wait")
+        self._notify("CR_LATER", "the handler suspended the message")
 
     async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
-        self._notify("CR_LATER", "the handler failed, or asked for it later")
+        self._notify("CR_LATER", "the handler failed or requested a retry")
 
     async def put_aside(self, message: Received, cause: Failure) -> None:
-        self._notify("CR_LATER", f"the handler would put it into the dead letters: {cause.reason}")
+        self._notify("CR_LATER", f"the handler would dead-letter the message: {cause.reason}")
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
         await send_reply(self._instance, message, body, tag=tag, own=properties)
@@ -202,21 +201,21 @@ class _Counts:
 
 
 class ConsumeRates:
-    """Counts of the last minute by topic. `now` is the loop's clock."""
+    """Per-topic counters for the last minute. Times are on the event loop's clock."""
 
     def __init__(self) -> None:
         self._counts: dict[str, _Counts] = {}
         self._samples: deque[tuple[float, dict[str, _Counts]]] = deque()
 
     def pulled(self, topic: str, messages: int, took_s: float, now: float) -> None:
-        """One pull was answered."""
+        """Count one pull response."""
         counts = self._at(topic, now)
         counts.pulls += 1
         counts.pull_s += took_s
         counts.pulled += messages
 
     def handled(self, topic: str, took_s: float, now: float, *, ok: bool) -> None:
-        """A handler is done with a message."""
+        """Count one finished handler call."""
         counts = self._at(topic, now)
         counts.busy_s += took_s
         if ok:
@@ -235,7 +234,7 @@ class ConsumeRates:
         return self._counts[topic]
 
     def statuses(self, now: float) -> dict[str, ConsumeStatus]:
-        """Rates since the oldest sample that is kept (a minute at most)."""
+        """Return each topic's rates since the oldest retained sample, which is about a minute old at most."""
         if not self._samples:
             return {}
         since, then = self._samples[0]
@@ -257,7 +256,7 @@ def _status(counts: _Counts, then: _Counts, span: float) -> ConsumeStatus:
 
 
 class Running:
-    """Told of each pull and of each message's block."""
+    """The statistics of a push consumer, updated for each pull and each message block."""
 
     def __init__(self, instance: Instance, options: PushOptions, readers: Mapping[Queue, Reader]) -> None:
         self._instance = instance
@@ -270,7 +269,7 @@ class Running:
         self._last_consumed: dict[Queue, int] = {}
 
     def pulled(self, reader: Reader, count: int) -> None:
-        """One pull brought so many messages."""
+        """Record a pull that returned `count` messages."""
         self._rates.pulled(reader.queue.topic, count, reader.last_pull_s, anyio.current_time())
 
     def entered(self, message: Received, now: float) -> None:
@@ -280,7 +279,7 @@ class Running:
         self._entered_at.pop((message._home, message.offset), None)
 
     def handled(self, message: Received, *, ok: bool) -> None:
-        """A handler is done with it; noted once, and not for what never was in a block."""
+        """Record a handler's outcome, once per delivery. Messages that never entered a block are ignored."""
         began = self._entered_at.pop((message._home, message.offset), None)
         if began is not None:
             now = self._now()
@@ -290,7 +289,7 @@ class Running:
                 self._instance.tracer.consumed(message, self._group, now - began, ok=ok)
 
     def info(self, subscriptions: list[SubscriptionData], since_ms: int) -> ConsumerRunningInfo:
-        """What `mqadmin consumerStatus` shows."""
+        """Return the report that `mqadmin consumerStatus` shows."""
         now_ms = self._instance.clock.wall_ms()
         return ConsumerRunningInfo(
             properties={

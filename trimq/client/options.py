@@ -1,10 +1,8 @@
-"""What a producer or a consumer is told when it is opened: one frozen value, made once and handed on as it is.
+"""Options for producers and consumers, as frozen dataclasses that are validated on construction.
 
-The fields of a value are the arguments of the method that makes it (`Client.producer`, `subscribe`, `pop`, `pull`, and
-those of `trimq.blocking`): `takes` gives the method their names, types and defaults. So a new option is a field here,
-with its words in the docstring, and a line where it is used.
-
-Values that make no sense are refused when the options are made.
+The fields of each class are the arguments of the method that opens the object (`Client.producer`, `subscribe`, `pop`,
+`pull`, and their `trimq.blocking` forms). `takes` gives the method their names, types and defaults, and appends the
+class's docstring to the method's. To add an option, add a field here and describe it in the docstring.
 """
 
 from __future__ import annotations
@@ -42,18 +40,18 @@ __all__ = [
 DEFAULT_PRODUCER = "DEFAULT_PRODUCER"
 
 SHARED_GROUPS = frozenset({DEFAULT_PRODUCER, "CLIENT_INNER_PRODUCER"})
-"""Everybody's: a broker that asks one of them about a transaction asks the wrong application."""
+"""Producer groups that many applications share. A transaction check for one could reach the wrong application."""
 
 INVISIBLE_MAX_S = 12 * 3600.0
-"""How long a popped message may be kept from others at a time."""
+"""The longest invisible time that one request can set for a popped message."""
 
 
 class _DefaultLimit(int):
-    """A default that can be told from the same number given as an argument."""
+    """A default value that can be distinguished, by identity, from the same number passed explicitly."""
 
 
 DEFAULT_ATTEMPTS: int = _DefaultLimit(16)
-"""Applies unless the consumer group has a limit of its own."""
+"""The attempt limit, unless the consumer group's retry policy sets one."""
 
 
 class ConnectOptions(TypedDict, total=False):
@@ -79,12 +77,18 @@ class SendingOptions(TypedDict, total=False):
 
 @dataclass(frozen=True)
 class ProducerOptions:
-    """`idempotent`: repetitions inside are stored once (brokers of ours). `compress_over`: bodies of at least so
-    many bytes are compressed. `compression`: how; consumers from before RocketMQ 5 read zlib only, lz4 and zstd
-    need the extra `compression`. `max_in_flight`: messages without an outcome; above it `send` waits.
-    `auto_batch`: messages that queue up while a request is in flight travel together. `check`: says what became of
-    a transaction of this group (`Producer.transaction`) when a broker asks; keep such a producer open, so that
-    there is somebody to ask.
+    """Options for a producer.
+
+    Args:
+        group: The producer group, which operators see. Transactions need a dedicated one.
+        idempotent: Deduplicate the producer's internal retries. Requires trimq brokers.
+        compress_over: Compress bodies of at least this many bytes.
+        compression: The compression algorithm. lz4 and zstd need the package extra `compression`, and RocketMQ
+            consumers before version 5 cannot read them.
+        max_in_flight: Backpressure limit. `send` blocks while this many messages are unacknowledged.
+        auto_batch: Batch the messages that accumulate while a request is in flight.
+        check: The callback that returns the `Outcome` of a transaction of this group when a broker queries it (see
+            `Transaction`). Keep such a producer open, so that brokers can reach it.
     """
 
     group: str = DEFAULT_PRODUCER
@@ -99,40 +103,46 @@ class ProducerOptions:
 
     def __post_init__(self) -> None:
         check_group(self.group)
-        compress(b"", self.compression)  # unknown, or its library is missing: say so now
+        compress(b"", self.compression)  # fail early if it is unknown or its library is missing
         if self.check is not None and self.group in SHARED_GROUPS:
-            raise BadRequest(f"transactions need a producer group of their own, not {self.group!r}")
+            raise BadRequest(f"transactions need a dedicated producer group, not {self.group!r}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Limits:
-    """How much a push consumer takes on at once: RocketMQ's flow control, in one value.
+    """Flow control limits for a push consumer.
 
-    Reading stops at whichever bound is reached first and goes on when there is room again, so memory is bounded and a
-    slow handler holds back the reads and nothing else.
+    The consumer stops fetching when it reaches `messages`, `bytes` or `span`, and resumes when there is capacity again.
+    Memory use is therefore bounded, and a slow handler only slows down fetching.
     """
 
     messages: int = 256
-    """Messages held in memory, all queues together (RocketMQ's pullThresholdForQueue, 1000 for each there)."""
+    """The number of messages buffered across all queues (RocketMQ's pullThresholdForQueue is 1000 per queue)."""
     bytes: int = 64 << 20
-    """Their bodies, all queues together (pullThresholdSizeForQueue)."""
+    """The total size of the buffered bodies across all queues (RocketMQ's pullThresholdSizeForQueue)."""
     span: int = 2_000
-    """Offsets between the first and the last unfinished message of a queue (consumeConcurrentlyMaxSpan): one message
-    that hangs stops its queue here, so that a restart repeats no more than that. Not for ordered consumers."""
+    """The largest offset distance between the first and last unfinished message of a queue.
+
+    A stuck message blocks its queue at this distance, which limits how much is redelivered after a restart. Ordered
+    consumers ignore it. This is RocketMQ's consumeConcurrentlyMaxSpan.
+    """
     per_second: float = inf
-    """Messages handed out, at most."""
+    """The rate limit, in messages delivered to the application per second."""
     process_s: float = 900.0
-    """A message that is in a handler for longer comes again elsewhere, and what the handler says then counts no more
-    (RocketMQ's consumeTimeout). Not for ordered consumers."""
+    """The handler timeout in seconds (RocketMQ's consumeTimeout).
+
+    After it, the message is redelivered elsewhere and the handler's outcome is ignored. It does not apply to ordered or
+    broadcast consumers.
+    """
 
     def __post_init__(self) -> None:
         if self.messages < 1 or self.bytes < 1 or self.span < 1 or not self.per_second > 0 or not self.process_s > 0:
-            raise BadRequest(f"{self}: every limit has to be above 0")
+            raise BadRequest(f"every limit must be positive, got {self}")
 
 
 @dataclass(frozen=True)
 class ConsumerOptions:
-    """What push and pop consumers have in common."""
+    """The options that push and pop consumers share."""
 
     topic: str | Sequence[str] | Mapping[str, Filter]
     _: KW_ONLY
@@ -143,9 +153,9 @@ class ConsumerOptions:
     max_attempts: int = DEFAULT_ATTEMPTS
     strict_filter: bool = False
     topics: Mapping[str, Filter] = field(init=False)
-    """`topic` and `filter` in one: what is wanted of each topic."""
+    """The filter for each topic, derived from `topic` and `filter`."""
     patterns: Mapping[str, Filter] = field(init=False)
-    """The same for the names that have a `*` in them."""
+    """The filter for each topic pattern, which is a name that contains `*`."""
 
     def __post_init__(self) -> None:
         named = [self.topic] if isinstance(self.topic, str) else self.topic
@@ -156,25 +166,38 @@ class ConsumerOptions:
         for topic, wanted in topics.items():
             (check_pattern if "*" in topic else check_topic)(topic)
             if not isinstance(wanted, Tag | Sql):
-                raise BadRequest(f"filter={wanted!r}", advice='say which kind: trimq.Tag("paid"), trimq.Sql("n > 1")')
+                raise BadRequest(f"filter={wanted!r}", advice='pass trimq.Tag("paid") or trimq.Sql("n > 1")')
         if isinstance(self.start, str):
             raise BadRequest(f"start={self.start!r}", advice="pass trimq.Start.FIRST, trimq.Start.LAST or a datetime")
         if self.strict_filter and self.patterns:
             raise BadRequest("strict_filter cannot check the filters of patterns", advice="name the topics")
         if not topics or self.max_attempts < 1:
-            raise BadRequest(f"topics {sorted(topics)}, max_attempts {self.max_attempts}: one at least")
+            raise BadRequest(
+                f"a consumer needs at least one topic and one attempt, got topics={sorted(topics)} and "
+                f"max_attempts={self.max_attempts}"
+            )
 
 
 @dataclass(frozen=True)
 class PushOptions(ConsumerOptions):
-    """`topic` is a name, several, or each with a filter. `mode`: the members of a cluster share the messages; with
-    broadcast each gets all, and keeps its place in `offsets_file` if it has one. `ordered`: each queue's messages
-    one at a time, in order. `start` (an end of the queue, or a time) counts for queues that this group has never
-    read; a queue that appears later is always read from its first message. `limits`: how much it takes on at once
-    (`prefetch` is short for `Limits(messages=...)`). `max_attempts`: after so many failed deliveries a message
-    goes to the dead letters. `allocation`: how the members share the queues, the same for all members.
-    `strict_filter`: refuse to join members that subscribe differently, instead of warning.
-    A name with `*` stands for all topics that match, also those that are created later.
+    """Options for a push consumer.
+
+    Args:
+        topic: A topic name, a sequence of names, or a mapping from names to filters. A name with `*` matches topics by
+            pattern, including those that are created later.
+        group: The consumer group.
+        filter: A `Tag` or `Sql` filter for all topics. Ignored if `topic` is a mapping.
+        ordered: Deliver the messages of each queue one at a time, in order.
+        start: Where to start in a queue that the group has never read: `Start.FIRST`, `Start.LAST` or a time. A queue
+            that is added later is always read from its first message.
+        max_attempts: The number of failed deliveries after which a message becomes a dead letter. The group's retry
+            policy overrides the default.
+        strict_filter: Raise `BadRequest`, instead of logging a warning, if other members subscribe differently.
+        mode: With "cluster", the members share the messages. With "broadcast", every member receives all of them.
+        prefetch: Shorthand for `Limits(messages=...)`.
+        limits: Flow control; see `Limits`.
+        allocation: The strategy that assigns queues to members. It must be the same for all members.
+        offsets_file: The file in which a broadcast member stores its offsets between runs.
     """
 
     _: KW_ONLY
@@ -186,26 +209,37 @@ class PushOptions(ConsumerOptions):
 
     def __post_init__(self) -> None:
         if self.mode not in ("cluster", "broadcast"):
-            raise BadRequest(f'mode={self.mode!r}; there are "cluster" and "broadcast"')
+            raise BadRequest(f'mode must be "cluster" or "broadcast", got {self.mode!r}')
         if self.prefetch is not None:
             object.__setattr__(self, "limits", replace(self.limits, messages=self.prefetch))
         super().__post_init__()
         if self.offsets_file is not None and not self.broadcast:
-            raise BadRequest("offsets_file is for mode='broadcast'; in a cluster the brokers keep the offsets")
+            raise BadRequest("offsets_file requires mode='broadcast'; in cluster mode the brokers store the offsets")
 
     @property
     def broadcast(self) -> bool:
-        """Every member reads every queue, and keeps its own offsets."""
+        """True if every member reads every queue and tracks its own offsets."""
         return self.mode == "broadcast"
 
 
 @dataclass(frozen=True)
 class PopOptions(ConsumerOptions):
-    """`topic` is a name, several, or each with a filter; the filters of one group have to be equal. `invisible`:
-    seconds for which a message is nobody else's. `ordered`: the messages of one queue in order, nothing else of
-    that queue meanwhile. `start` counts for queues that this group has never read. `max_attempts`: after so many
-    failed attempts a message goes to the dead letters. A name with `*` stands for all topics that match.
-    `strict_filter`: refuse to join members with another filter, instead of warning.
+    """Options for a pop consumer.
+
+    Args:
+        topic: A topic name, a sequence of names, or a mapping from names to filters. A name with `*` matches topics by
+            pattern.
+        group: The consumer group.
+        filter: A `Tag` or `Sql` filter for all topics. Ignored if `topic` is a mapping. All members of a group must use
+            the same filters.
+        ordered: Deliver the messages of each queue in order. No other member gets messages from a queue while some of
+            them are in flight.
+        start: Where to start in a queue that the group has never read.
+        max_attempts: The number of failed attempts after which a message becomes a dead letter. The group's retry
+            policy overrides the default.
+        strict_filter: Raise `BadRequest`, instead of logging a warning, if other members use a different filter.
+        invisible: The visibility timeout in seconds, at most 12 hours. A message that is not acknowledged within this
+            time is redelivered.
     """
 
     _: KW_ONLY
@@ -215,13 +249,19 @@ class PopOptions(ConsumerOptions):
     def __post_init__(self) -> None:
         super().__post_init__()
         if not 0 < self.invisible <= INVISIBLE_MAX_S:
-            raise BadRequest(f"invisible {self.invisible} s: above 0, and up to {INVISIBLE_MAX_S:.0f} s")
+            raise BadRequest(f"invisible must be positive and at most {INVISIBLE_MAX_S:.0f} s, got {self.invisible}")
 
 
 @dataclass(frozen=True)
 class LiteOptions:
-    """`topic` is the parent, created with `lite=True`. `lite_topics`: those to subscribe to at once, or `"*"` for all.
-    `invisible` and `max_attempts` are as for `pop`. The group consumes nothing but this topic's lite topics.
+    """Options for a lite consumer.
+
+    Args:
+        topic: The parent topic, which was created with `lite=True`.
+        group: The consumer group. It must consume only the lite topics of this parent.
+        lite_topics: The lite topics to subscribe to initially, or `"*"` for all.
+        invisible: The visibility timeout in seconds, as for `Client.pop`.
+        max_attempts: The number of failed attempts after which a message becomes a dead letter.
     """
 
     topic: str
@@ -242,7 +282,11 @@ class LiteOptions:
 
 @dataclass(frozen=True)
 class PullOptions:
-    """`group`: the consumer group whose positions can be committed."""
+    """Options for a pull consumer.
+
+    Args:
+        group: The consumer group under which offsets are committed. It is not needed for reading.
+    """
 
     group: str | None = None
 
@@ -260,7 +304,7 @@ Opened = TypeVar("Opened")
 def takes(
     options: Callable[Arguments, Options],
 ) -> Callable[[Callable[[Owner, Options], Opened]], Callable[Concatenate[Owner, Arguments], Opened]]:
-    """For a method that works with an options value: its callers write the value's fields as arguments."""
+    """Decorate a method that takes an options object, so that callers pass the object's fields as arguments."""
     arguments = inspect.signature(options).parameters.values()
 
     def decorate(method: Callable[[Owner, Options], Opened]) -> Callable[Concatenate[Owner, Arguments], Opened]:

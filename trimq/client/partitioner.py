@@ -1,8 +1,8 @@
-"""Which queue takes the next message that may go anywhere.
+"""Queue selection for a producer's messages.
 
-It stays the same until a request for it has gone out, or until it was given its share of what is sent at once. So
-messages sent one by one go round all queues and replica groups, and under load whole batches form for one queue at a
-time instead of single messages for many.
+Messages without a key go to the topic's current queue. It advances when a request for it is sent, or when it has
+received its share of the messages in flight. Sequential sends therefore rotate through all queues and replica groups,
+while under load whole batches form for one queue at a time.
 """
 
 from __future__ import annotations
@@ -24,19 +24,20 @@ from trimq.message.names import LOGICAL_GROUP, check_topic
 __all__ = ["Partitioner", "Partitioners"]
 
 ROUTE_PATIENCE_S = 2.0
-"""How long a send waits for a route to appear: long enough for brokers that are just registering. While no
-broker leads at all, as when a whole site starts, it waits until its deadline."""
+"""How long a send waits for a route, which is enough for brokers that are registering. If no broker is a leader at all,
+as when a whole site starts, the send waits until its deadline.
+"""
 
 PROVISIONAL_S = 60.0
-"""How long a new topic's first sends may take to reach every group; until then its route may be incomplete."""
+"""How long a new topic's first sends may take to reach every replica group. Until then its route may be incomplete."""
 
 
 TURN_MIN = 32
-"""Messages that a queue is given at least before another one has its turn, unless a request goes out before."""
+"""The minimum number of messages that a queue receives before the next one's turn, unless a request is sent first."""
 
 
 class Partitioner:
-    """The queues of one topic, and which of them takes the next message that may go anywhere."""
+    """The queues of one topic, and the current queue for messages without a key."""
 
     __slots__ = (
         "compacted",
@@ -65,17 +66,18 @@ class Partitioner:
         self.compacted = bool(sys_flag & COMPACTED_FLAG)
         self.sorted = queues
         self.keyed = keyed or queues
-        """What order keys are mapped onto: also the queues of groups that are gone from the route for a moment, and not
-        yet those that are new. A key that moved while its messages are under way would lose its order."""
+        """The queues that order keys map to. These still include queues that have just left the route, and not yet
+        those that have just joined it, because a key that moves while its messages are in flight would lose its order.
+        """
         self.keyed_until = keyed_until if self.keyed != queues else 0.0
-        """Until then: 0 when that is what the route says."""
+        """The time at which `keyed` switches to the route's queues, or 0 if they are already the same."""
         self.queues = interleave(queues)
         self.index = start % len(queues)
         self.current = self.queues[self.index]
         self.given = 0
-        """Messages that the current queue was given."""
+        """The number of messages that the current queue has received."""
         self.provisional_until = provisional_until
-        """Of a topic that our sends create: until then a route with fewer groups does not count. Else 0."""
+        """For a topic that this producer creates, the time until which routes with fewer groups are ignored. Else 0."""
 
     @property
     def groups(self) -> set[str]:
@@ -86,38 +88,38 @@ class Partitioner:
         return self.sorted[0].group == LOGICAL_GROUP
 
     def has(self, queue: Queue) -> bool:
-        """Whether messages may still be placed in this queue."""
+        """Return whether messages may still be placed in this queue."""
         return queue in self.sorted or queue in self._for_keys()
 
     def stop_waiting_for(self, missing: Collection[Queue]) -> None:
-        """Their broker says that these queues do not exist, so keys need not wait for them to return to the route."""
+        """Remap keys now if they were waiting for queues that the broker has reported as nonexistent."""
         if any(queue in self.keyed and queue not in self.sorted for queue in missing):
             self.keyed, self.keyed_until = self.sorted, 0.0
 
     def advance(self) -> Queue:
-        """Go on to the next queue."""
+        """Advance to the next queue and return it."""
         self.index = (self.index + 1) % len(self.queues)
         self.current = self.queues[self.index]
         self.given = 0
         return self.current
 
     def key_of(self, message: Message) -> str | None:
-        """The key that fixes the message's queue: its lite topic or order key, else in a compacted topic its keys."""
+        """Return the key that selects the queue: the lite topic or order key, or else the keys in a compacted topic."""
         if message.order_key is None and self.compacted and message.keys:
             return " ".join(message.keys)
         return message.lite_topic or message.order_key
 
     def choose(self, message: Message) -> Queue:
-        """The queue of the message's key; without one, the current queue."""
+        """Return the queue for the message's key, or the current queue if it has none."""
         key = self.key_of(message)
         return self.current if key is None else pick_by_key(self._for_keys(), key)
 
     def atomic_key_of(self, message: Message) -> str | None:
-        """`key_of` for a message of an atomic send."""
+        """Like `key_of`, for a message in an atomic send."""
         return message.order_key if self.sys_flag & OLD_KEYS_FLAG else self.key_of(message)
 
     def within(self, message: Message, group: str) -> Queue:
-        """The queue for a message of an atomic send to this replica group. Raises `BadRequest`."""
+        """Return the queue for a message in an atomic send to this replica group. Raises `BadRequest`."""
         if (key := self.atomic_key_of(message)) is not None:
             queue = self.choose(message)
             if queue.group == group:
@@ -137,8 +139,8 @@ class Partitioner:
         queues = tuple(queue for queue in self._for_keys() if queue.group == group)
         if not queues:
             raise BadRequest(
-                f"the topic {message.topic!r} has no queue in the replica group {group}",
-                advice="an atomic send needs all its topics in one group",
+                f"topic {message.topic!r} has no queue in replica group {group}",
+                advice="an atomic send needs all its topics in one replica group",
             )
         return pick_by_key(queues, message.order_key or message.topic)
 
@@ -148,33 +150,36 @@ class Partitioner:
         return self.keyed
 
     def renewed(self, route: Route) -> Partitioner:
-        """By another route. A group that it lists, but not for writing, is not gone: somebody decided that."""
+        """Return a partitioner for a new route.
+
+        Keys wait for a replica group that is missing from the route, but not for one that was made read-only.
+        """
         there = {LOGICAL_GROUP, *(self.groups if route.owners else ()), *(group.name for group in route.groups)}
         queues = route.write_queues
         keyed = tuple(queue for queue in self._for_keys() if queue in queues or queue.group not in there)
         until = anyio.current_time() + KEYED_S
         if self.keyed_until and set(queues) <= set(self.sorted):
-            until = self.keyed_until  # nothing is new: a group that is gone has no more time for that
+            until = self.keyed_until  # no queue is new, so a missing group gets no extra time
         return Partitioner(queues, start=self.index, keyed=keyed, keyed_until=until, sys_flag=route.sys_flag)
 
 
 class Partitioners:
-    """The spreads of one producer, by topic: opened by the first send, renewed with the routes."""
+    """One producer's partitioners, by topic. Each is created by the first send and renewed when the route changes."""
 
     def __init__(
         self, instance: Instance, is_healthy: Callable[[Queue], bool], is_quick: Callable[[Queue], bool]
     ) -> None:
         self._instance = instance
         self._is_quick = is_quick
-        """Of a queue's accumulator: whether it is healthy and has answered promptly."""
+        """Returns whether a queue's sender is healthy and has been responding promptly."""
         self._is_healthy = is_healthy
-        """Of a queue's accumulator: whether what is sent there goes through, as far as we know."""
+        """Returns whether a queue's sender is healthy."""
         self.known: dict[str, Partitioner] = {}
         self.awaited: dict[str, dict[Callable[[Partitioner], None], None]] = {}
-        """By topic: what is called, in this order, in the moment in which its spread is opened."""
+        """For each topic, the callbacks to run, in order, as soon as its partitioner is created."""
 
     async def find(self, topic: str) -> Partitioner:
-        """The topic's spread, opened by its first send. Waits a little for a route. Raises `NoRoute`, `BadRequest`."""
+        """Return a topic's partitioner, waiting briefly for a route if necessary. Raises `NoRoute` or `BadRequest`."""
         partitioner = self.known.get(topic)
         if partitioner is not None:
             return partitioner
@@ -184,7 +189,7 @@ class Partitioners:
         backoff = Backoff(self._instance.rng)
         while True:
             late = anyio.current_time() >= patience
-            # Asked before the route, so that a leader that registers in between is no reason to give up.
+            # Check this before fetching the route, so that a leader that registers in between causes no failure.
             last_try = late and await self._anybody_leads()
             try:
                 route, exists = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
@@ -195,7 +200,7 @@ class Partitioners:
             pause = backoff.next_s()
             if late and anyio.current_time() + pause >= deadline:
                 raise NoRoute(
-                    f"no broker leads, so none takes the topic {topic!r}",
+                    f"cannot send to topic {topic!r}: no replica group has a leader",
                     advice="start the brokers, with this name server in their namesrvAddr",
                 )
             await anyio.sleep(pause)
@@ -207,7 +212,9 @@ class Partitioners:
     def _open(self, topic: str, route: Route, *, exists: bool) -> Partitioner:
         queues = route.write_queues
         if not queues:
-            raise NoRoute(f"no queue of {topic!r} may be written", advice="check the permission of topic and broker")
+            raise NoRoute(
+                f"topic {topic!r} has no writable queue", advice="check the permissions of the topic and the broker"
+            )
         until = 0.0 if exists else anyio.current_time() + PROVISIONAL_S
         start = self._instance.rng.randrange(len(queues))
         partitioner = self.known[topic] = Partitioner(
@@ -219,7 +226,7 @@ class Partitioners:
         return partitioner
 
     def moved_on(self, queue: Queue) -> None:
-        """A request for this queue went out: the next messages that may go anywhere take another one."""
+        """Advance past a queue for which a request was just sent."""
         partitioner = self.known.get(queue.topic)
         if partitioner is None:
             return
@@ -229,10 +236,10 @@ class Partitioners:
             self.advance(partitioner)
 
     def take(self, partitioner: Partitioner, count: int, in_flight: int) -> Queue:
-        """The queue of so many messages that may go anywhere, while the producer has `in_flight` without an outcome.
+        """Return the queue for `count` messages without a key. `in_flight` is the producer's unacknowledged count.
 
-        A turn ends after half of those, at most a full batch: so what is sent at once is shared out, be it a hundred
-        messages or a thousand, and a producer that always has many in hand fills its batches.
+        A queue's turn ends after half of `in_flight`, or at most a full batch. A burst of any size is thus spread over
+        several queues, while a producer that always has many messages in flight fills its batches.
         """
         queue = partitioner.current
         partitioner.given += count
@@ -241,20 +248,20 @@ class Partitioners:
         return queue
 
     def advance(self, partitioner: Partitioner) -> bool:
-        """To the next queue whose group is not in trouble, a quick one if possible; returns whether there is one."""
+        """Advance to the next queue in a healthy replica group, preferring fast ones. Return False if there is none."""
         if any(self._is_quick(partitioner.advance()) for _ in partitioner.queues):
             return True
         return any(self._is_healthy(partitioner.advance()) for _ in partitioner.queues)
 
     def outside(self, topic: str, groups: Collection[str]) -> Queue | None:
-        """A queue in another replica group than these, in one that is not in trouble if there is one."""
+        """Return a queue outside these replica groups, preferably in a healthy one, or None if there is none."""
         partitioner = self.known.get(topic)
         queues = [queue for queue in partitioner.queues if queue.group not in groups] if partitioner is not None else []
         queues = [queue for queue in queues if self._is_healthy(queue)] or queues
         return queues[partitioner.index % len(queues)] if partitioner is not None and queues else None
 
     def route_changed(self, topic: str) -> None:
-        """The instance learned another route: messages from now on use its queues."""
+        """Switch a topic's partitioner to its new route."""
         partitioner = self.known.get(topic)
         route = self._instance.routes.known(topic)
         if partitioner is None or route is None:
@@ -264,11 +271,11 @@ class Partitioners:
             return
         provisional = anyio.current_time() < partitioner.provisional_until and not route.owners
         if provisional and not partitioner.groups <= {queue.group for queue in queues}:
-            return  # the topic is still being created, group by group
+            return  # the topic is still being created, one replica group at a time
         self.known[topic] = partitioner.renewed(route)
 
     def forget_topics(self) -> None:
-        """Undo the wishes for fresh routes; part of closing."""
+        """Stop refreshing the routes of this producer's topics. Called on close."""
         for topic in self.known:
             self._instance.routes.unwant(topic)
         self.known.clear()

@@ -1,27 +1,12 @@
-"""The consumer that takes messages one by one, each for a while: pop.
+"""The pop consumer, which leases individual messages instead of owning queues.
 
-    async with mq.pop("jobs", group="workers", invisible=60) as jobs:
-        async for job in jobs:
-            async with job:               # leaving the block acknowledges, durably
-                ...
+A message is *outstanding* from its pop until its acknowledgement. The broker identifies it by a receipt handle, which
+is replaced whenever the invisible time changes. A message that no handler has seen is released, without using an
+attempt, when the consumer closes or when it has waited for half of its invisible time.
 
-Where a push consumer owns queues, pop consumers share messages: any number of them may work on one queue, and a slow
-one holds up nobody. A message that was handed out is invisible to the others for `invisible` seconds; not acknowledged
-by then, it comes again to whoever asks, with its next attempt. `Received.extend` asks for more time; `run` does so by
-itself for handlers that take long.
-
-Promises: at least once; what was acknowledged never comes again. With `ordered=True` the messages of one queue come in
-order, and nobody gets any of that queue while some of it is in hand.
-
-A message that is out (popped, and not acknowledged yet) has a handle, with which the broker knows it; asking for more
-time or less gives it a new one. A message that no handler has seen is released, which uses no attempt:
-at the end, or when it has waited here for half of its invisible time.
-
-A consumer group may have 10,000 messages of one queue out. Whoever takes more without acknowledging any gets nothing
-further of that queue, and a warning in the log.
-
-Tasks: one per replica group and topic, which pops while somebody waits for a message, and ahead of that while there is
-a backlog and handlers are fast (`prefetch.py`); one that releases, and one that extends.
+A consumer runs one polling task for each topic and replica group. It pops while a caller is waiting for a message, and
+prefetches while there is a backlog and handlers are fast (`prefetch.py`). One more task releases waiting messages, and
+another extends the invisible time of those in handlers.
 """
 
 from __future__ import annotations
@@ -75,11 +60,11 @@ log = library_log(__name__)
 C = TypeVar("C", bound="PopConsumer")
 
 EARLY = 0.95
-"""Of the invisible time: the broker begins to count before its answer arrives here."""
+"""The fraction of the invisible time that the client relies on, since the broker starts counting before it responds."""
 
 
 class Outstanding:
-    """Everything of one pop consumer that is out."""
+    """The state shared by all outstanding messages of one pop consumer."""
 
     def __init__(self, instance: Instance, api: PopApi, options: PopOptions, offered: Offered) -> None:
         self.instance = instance
@@ -91,23 +76,23 @@ class Outstanding:
         self.invisible_s = options.invisible
         self.in_process: InProcess[Out, None] = InProcess()
         self.passed_over: set[tuple[str, str]] = set()  # membership only
-        """(Topic, replica group) whose last message found no free handler."""
+        """The (topic, replica group) pairs whose last message found no free handler."""
         self.loop = EventLoop()
         self.prefetch = Prefetch(options.invisible)
         self.finished_at = -inf
-        """When a handler last ended, with any outcome."""
+        """The time at which a handler last finished, with any outcome."""
         self._withdrawn: list[Received] = []
-        """Never handed out, because the consumer has stopped."""
+        """Undelivered messages that are about to be released."""
         self._batchers: dict[str, AckBatcher] = {}
 
     def acks(self, group: str) -> AckBatcher:
-        """The batcher of a replica group."""
+        """Return the acknowledgement batcher for a replica group."""
         if group not in self._batchers:
             self._batchers[group] = AckBatcher(self.instance, group, self.group)
         return self._batchers[group]
 
     def queues(self) -> dict[MQ, ProcessQueueInfo]:
-        """The queues with messages in process. Time without any counts as progress: the consumer was only idle."""
+        """Return the status of each queue that has messages in handlers. Idle time counts as progress."""
         held = self.in_process.held
         if not held:
             return {}
@@ -119,7 +104,7 @@ class Outstanding:
         }
 
     async def keep_invisible(self) -> None:
-        """Extend what is in process and soon visible again, until cancelled."""
+        """Extend the leases of messages in handlers before they expire. Runs until cancelled."""
         while True:
             await anyio.sleep(self.invisible_s / 6)
             soon = anyio.current_time() + self.invisible_s / 2
@@ -130,16 +115,17 @@ class Outstanding:
                             tasks.start_soon(each.prolong)
 
     async def release_waiting(self) -> None:
-        """Release messages that wait for a handler before their time is up, until cancelled.
+        """Release messages that wait too long for a handler, before their leases expire. Runs until cancelled.
 
-        Every topic and replica group is asked for each free handler, so more messages may arrive than can be handled.
+        Each free handler causes a pop from every topic and replica group, so more messages may arrive than can be
+        handled.
         """
         while True:
             await anyio.sleep(self.invisible_s / 6)
             await self.release_unseen(anyio.current_time())
 
     def withdraw(self) -> None:
-        """Hand out none of the waiting messages; they are released."""
+        """Withdraw all waiting messages from delivery, to be released."""
         self._withdrawn += self.offered.ready
         self.offered.ready.clear()
 
@@ -149,7 +135,7 @@ class Outstanding:
         await self.release_unseen(anyio.current_time())
 
     async def release_unseen(self, now: float) -> None:
-        """Release the messages that are withdrawn, were prefetched in vain, or have used half of their lease."""
+        """Release the messages that are withdrawn, are stale prefetches, or have used half of their lease."""
 
         def is_fresh(message: Received) -> bool:
             out = owner_of(message)
@@ -167,7 +153,7 @@ class Outstanding:
 
 
 class Out:
-    """One message that is out, at its consumer: the home of a `Received`."""
+    """The lease on one outstanding message. It is the `MessageOwner` of that message."""
 
     __slots__ = (
         "_all", "_arrived", "_attempt", "_id", "_queued", "_stored_in", "batch", "done", "expires", "group", "handle",
@@ -182,14 +168,14 @@ class Out:
         self.topic = topic
         self.handle = popped.handle
         self.expires = now + outstanding.invisible_s * EARLY
-        """On the loop's clock; a little early, since the broker began to count before the answer came."""
+        """The lease's expiry on the event loop's clock. It is slightly early; see `EARLY`."""
         self.stale_at = stale_at
-        """When it is released unless a handler has taken it; infinite if it was not prefetched."""
+        """The time at which a prefetched message is released if no handler has taken it. Otherwise infinite."""
         self.done = False
         self.batch: deque[Received] | None = None
-        """Ordered: what waits behind this message in its queue."""
+        """For an ordered consumer, the messages that follow this one in its queue."""
         self.pipeline: AckPipeline | None = None
-        """Set between the return of a handler and the end of the message's block, whose result nobody reads."""
+        """Set by `run` when the handler returns, so that leaving the block acknowledges in the background."""
         self._all = outstanding
         self._arrived = now
         self._queued = False
@@ -239,12 +225,12 @@ class Out:
         if self._all.api.was_deleted(self.group, self._stored_in):
             return
         log.warning(
-            "message acknowledged too late, it comes again: raise invisible, or extend",
+            "message was acknowledged too late and will be redelivered: increase `invisible`, or call extend()",
             extra={"topic": self.topic, "id": message_id, "group": self._all.group, "attempt": attempt},
         )
 
     async def _ack(self) -> bool:
-        """The work is done, so the request gets `ACK_GRACE_S` even if the caller is cancelled or about to be."""
+        """Send the acknowledgement. The work is done, so it gets `ACK_GRACE_S` even if the caller is cancelled."""
         send = partial(self._all.api.ack, self.group, self._stored_in, self.handle)
         deadline, is_callers = self._all.loop.bounded_deadline(self._all.instance.default_timeout)
         if is_callers and anyio.current_effective_deadline() < (grace_ends := anyio.current_time() + ACK_GRACE_S):
@@ -278,7 +264,7 @@ class Out:
             await self._give_up(policy.delay_after(message.attempt) or 0 if after is None else after.total_seconds())
 
     async def put_aside(self, message: Received, cause: Failure) -> None:
-        # At the replica group that delivered it: the route's owner of a logical queue may be out of date.
+        # Use the replica group that delivered it, because the route's owner of a logical queue may be stale.
         popped_from = Queue(message.queue.topic, self.group, message.queue.id)
         try:
             await self._all.retries.dead_letter(replace(message, queue=popped_from), cause)
@@ -286,18 +272,20 @@ class Out:
             if error.code != ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
                 raise
             log.warning(
-                "message not dead-lettered, its consumer group was deleted",
+                "cannot dead-letter message, its consumer group was deleted",
                 extra={"topic": self.topic, "id": message.id, "group": self._all.group},
             )
         else:
             await self.acknowledge(message)
 
     async def dead_letter_unseen(self, message: Received) -> None:
-        """Its last attempt has timed out. Leaves `in_process`, which the caller has entered."""
+        """Dead-letter a message whose last attempt timed out. The caller must have called `entered`."""
         try:
             await self.put_aside(message, Failure("the last attempt was not acknowledged"))
         except TrimqError as error:
-            log.info("message not dead-lettered, it comes again", extra={"group": self._all.group, "error": error})
+            log.info(
+                "cannot dead-letter message, it will be redelivered", extra={"group": self._all.group, "error": error}
+            )
         finally:
             self.left(message)
 
@@ -310,18 +298,18 @@ class Out:
             await self._give_up(after.total_seconds(), release=True)
 
     async def prolong(self) -> None:
-        """Keep it invisible for another while; said in the log when that is too late."""
+        """Extend the lease by the invisible time, and log any failure."""
         try:
             await self._extend(self._all.invisible_s)
         except TrimqError as error:
-            log.info("message not kept invisible", extra={"group": self._all.group, "error": error})
+            log.info("cannot extend the invisible time of a message", extra={"group": self._all.group, "error": error})
 
     async def drop(self) -> None:
-        """It is not one that was asked for."""
+        """Acknowledge a message that does not match the filter, without delivering it."""
         try:
             await self._all.api.ack(self.group, self._stored_in, self.handle)
         except TrimqError as error:
-            log.info("message that is not wanted not acknowledged", extra={"error": error})
+            log.info("cannot acknowledge a message that does not match the filter", extra={"error": error})
 
     async def give_back(self, message: Received) -> None:
         """Release a message that no handler has seen."""
@@ -329,21 +317,22 @@ class Out:
         try:
             await self._give_up(0, release=True)
         except TrimqError as error:
-            log.debug("message not given back, it comes again by itself", extra={"error": error})
+            log.debug("cannot release message, it will be redelivered after its invisible time", extra={"error": error})
 
     async def _extend(self, by_s: float) -> None:
         if not 0 < by_s <= INVISIBLE_MAX_S:
-            raise BadRequest(f"extend by {by_s} s: above 0, at most {INVISIBLE_MAX_S:.0f}")
+            raise BadRequest(f"the extension must be positive and at most {INVISIBLE_MAX_S:.0f} s, got {by_s} s")
         now = anyio.current_time()
         if await self._hide(by_s) is None:
             raise BadRequest(
-                "the message is not ours any more: its invisible time was over", advice="it comes again; extend earlier"
+                "cannot extend the message: its invisible time has expired",
+                advice="it will be redelivered; extend earlier",
             )
         self.expires = now + by_s * EARLY
 
     async def _give_up(self, wait_s: float, *, release: bool = False) -> None:
         together = [self]
-        if self.batch:  # they may only come behind this one, so they are given back with it
+        if self.batch:  # its successors must not overtake it, so they are returned with it
             together += [owner_of(each) for each in self.batch]
             self.batch.clear()
         for each in together:
@@ -359,20 +348,38 @@ class Out:
 
 
 def owner_of(message: Received) -> Out:
-    """The home of a pop consumer's message."""
+    """Return the lease of a pop consumer's message."""
     owner = message._home
-    assert isinstance(owner, Out), "every message of a pop consumer is one that is out"
+    assert isinstance(owner, Out), "every message of a pop consumer has a lease"
     return owner
 
 
 HOLD_S = 15.0
-"""How long a broker may hold a pop while nothing is there; RocketMQ's clients ask for the same."""
+"""The long polling timeout of a pop, the same as in RocketMQ's clients."""
 HEAD_START_S = 0.05
-"""For topics whose last message had to be released: with slow handlers, the same topic must not always win."""
+"""The head start for topics whose last message was released, so that slow handlers do not starve a topic."""
 
 
 class PopConsumer:
-    """See the module docstring. Made by `Client.pop`."""
+    """A consumer group member that leases individual messages from any queue. Use `Client.pop` to open one.
+
+        async with mq.pop("jobs", group="workers", invisible=60) as jobs:
+            async for job in jobs:
+                async with job:  # leaving the block acknowledges the message durably
+                    ...
+
+    Any number of pop consumers can share a queue, and a slow one does not block the others. A popped message is
+    invisible to other consumers for `invisible` seconds. If it is not acknowledged by then, it is redelivered to any
+    member as its next attempt. `Received.extend` extends that time, and `run` does so automatically.
+
+    Delivery is at-least-once, and an acknowledged message is never redelivered. With `ordered=True`, the messages of a
+    queue are delivered in order, and no other member gets any of them while some are in flight.
+
+    A consumer group can have 10,000 unacknowledged messages per queue. At that limit it gets no more from that queue,
+    and a warning is logged.
+
+    When the block exits, running handlers get five seconds to finish, and undelivered messages are released.
+    """
 
     def __init__(self, instance: Instance, options: PopOptions, tasks: anyio.abc.TaskGroup) -> None:
         self.group = options.group
@@ -386,13 +393,13 @@ class PopConsumer:
         self._pollers: dict[tuple[str, str], anyio.CancelScope] = {}
         self._topics = dict(options.topics)
         self._matched: dict[str, int] = {}
-        """Those of them that match a pattern → since when the group has subscribed to it."""
+        """For each topic that matches a pattern, the time at which the group subscribed to the pattern."""
         self._extra = 0
-        """Messages that the waiting calls of `receive` take beyond their first."""
+        """The number of messages that pending `receive` calls want in addition to their first."""
         self._backlogs: set[tuple[str, str]] = set()  # membership only
-        """(Topic, replica group) whose last response left messages for a large pop."""
+        """The (topic, replica group) pairs whose last response reported enough backlog for a large pop."""
         self._prefetching: InProcess[tuple[str, str], None] = InProcess()
-        """Those with a prefetch in flight."""
+        """The (topic, replica group) pairs with a prefetch in flight."""
         self._releasing_stale = False
         self._attempts_max = inf if options.max_attempts is DEFAULT_ATTEMPTS else options.max_attempts
         self._loop = self._outstanding.loop
@@ -400,13 +407,13 @@ class PopConsumer:
         self._since_ms = instance.clock.wall_ms()
         self._described = describe(options, options.topics, self._since_ms)
 
-    # For applications
+    # Public API
 
     def __aiter__(self) -> AsyncIterator[Received]:
         return self
 
     async def __anext__(self) -> Received:
-        """The next message. Ends when the consumer's block is left."""
+        """Return the next message. Iteration ends when the consumer stops."""
         await self._loop.checkpoint()
         while True:
             message = await self._offered.take()
@@ -414,7 +421,7 @@ class PopConsumer:
                 return message
 
     def _admit(self, message: Received) -> bool:
-        """Whether a handler gets the message. Dead-letters one past `max_attempts`, which brokers do not know."""
+        """Return whether to deliver the message. Dead-letter it if it is past the client-side `max_attempts`."""
         out = owner_of(message)
         if out.expires <= self._loop.now():
             return False
@@ -425,10 +432,10 @@ class PopConsumer:
         return True
 
     async def receive(self, *, max: int = COUNT_MAX, wait: float = HOLD_S) -> list[Received]:
-        """Up to `max` messages, waiting up to `wait` seconds for the first one.
+        """Return up to `max` messages, or an empty list if none arrives in `wait` seconds.
 
-        One request fetches at most 1,024, from Apache's broker 32. An ordered consumer gets one message of a queue at a
-        time.
+        One request fetches at most 1,024 messages, or 32 from a RocketMQ broker. An ordered consumer gets one message
+        per queue at a time.
         """
         found: list[Received] = []
         extra = 0 if self._options.ordered or max < 1 else max - 1
@@ -453,13 +460,14 @@ class PopConsumer:
         extend: bool = True,
         task_status: anyio.abc.TaskStatus[None] = anyio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Call `handler` for every message, up to `concurrency` at a time, until the consumer's block is left.
+        """Call `handler` for each message, up to `concurrency` at a time, until the consumer stops.
 
-        Returning acknowledges; raising is as in a message's block. `extend`: messages whose handlers take longer than
-        the invisible time stay invisible until they are done. A plain function runs in a worker thread.
+        A message is acknowledged when its handler returns. Exceptions have the same effect as in the message's block
+        (see `Received`). A plain function runs in a worker thread. If `extend` is true, a message stays invisible for
+        as long as its handler runs.
 
-        Unless the consumer is ordered, the next handler starts while the acknowledgement is being committed; `run`
-        returns when all of them are.
+        Unless the consumer is ordered, the next handler starts while the previous acknowledgement is being committed.
+        `run` returns only when all acknowledgements are committed.
         """
         check_concurrency(concurrency)
         call, pipelines = as_async(handler, concurrency), dict[str, AckPipeline]()
@@ -481,16 +489,19 @@ class PopConsumer:
             work.cancel_scope.cancel()
 
     async def keep_invisible(self) -> None:
-        """Extend the messages that are in their blocks until cancelled: `run` does it for you, a loop of yours may."""
+        """Keep extending the invisible time of messages whose blocks are running, until cancelled.
+
+        `run` does this automatically. If you iterate over the consumer yourself, run this as a background task.
+        """
         await self._outstanding.keep_invisible()
 
-    # For the instance
+    # Called by the instance
 
     def _heartbeat_data(self) -> ConsumerData:
         return self._described
 
     def _running_info(self) -> ConsumerRunningInfo:
-        """What `trimq doctor` and `trimq group members` ask for."""
+        """Return the report that `trimq doctor` and `trimq group members` request."""
         return ConsumerRunningInfo(
             properties={
                 "PROP_CONSUME_TYPE": "CONSUME_POP",
@@ -502,12 +513,12 @@ class PopConsumer:
         )
 
     def _ids_changed(self) -> None:
-        """Who else is there does not matter: messages are shared, not queues."""
+        """Do nothing: pop consumers have no queue assignment to rebalance."""
 
-    # Asking
+    # Polling
 
     async def _discover(self) -> None:
-        """Find the topics, have a missing one created where that is allowed. Raises `NoRoute`, `BadRequest`."""
+        """Look up the topics, and create missing ones where that is allowed. Raises `NoRoute` or `BadRequest`."""
         missing = []
         for topic, wanted in self._topics.items():
             self._instance.routes.want(topic)
@@ -516,7 +527,7 @@ class PopConsumer:
         await self._broker.warn_of_misspelt(self.group, missing)
 
     async def _join(self) -> None:
-        """Make the group known and ask from now on."""
+        """Register with the brokers and start polling."""
         await self._instance.beat()
         for topic in self._topics:
             self._route_changed(topic)
@@ -541,13 +552,13 @@ class PopConsumer:
         await self._join()
 
     async def _begin_at(self, topic: str, group: str, since_ms: int) -> None:
-        """Have queues that the consumer group has never read begin at a time, which a pop cannot say."""
+        """Commit the offsets at `since_ms` for queues that the group has never read. A pop cannot start at a time."""
         for queue in (await self._instance.routes.route(topic)).read_queues:
             if queue.group in (group, LOGICAL_GROUP) and (await self._broker.stands(self.group, queue))[0] is None:
                 await self._broker.commit(self.group, queue, await self._broker.offset_at(queue, since_ms))
 
     def _route_changed(self, topic: str) -> None:
-        """A topic may live in more replica groups than before."""
+        """Start a poller for each of the topic's replica groups that has none yet."""
         route = self._instance.routes.known(topic) if topic in self._topics and not self._stopped else None
         for group in route.groups if route is not None else ():
             if group.perm & PERM_READ and (topic, group.name) not in self._pollers:
@@ -564,7 +575,7 @@ class PopConsumer:
             await self._poll(topic, group, wanted)
 
     async def _poll(self, topic: str, group: str, wanted: Filter) -> None:
-        """Ask one replica group for one topic, whenever somebody waits."""
+        """Pop one topic from one replica group whenever there is demand."""
         backoff = Backoff(self._instance.rng, first_s=0.05, most_s=1.0)
         start, refusals = self._options.start, Refusals()
         attempt, tries, yielded = self._new_attempt(), 0, False
@@ -588,7 +599,7 @@ class PopConsumer:
                     start = Start.FIRST
                 await self._pop(targets[tries % len(targets)], group, topic, wanted, start, attempt)
             except TrimqError as error:
-                text = "pop failed, tried elsewhere" if isinstance(error, Disconnected) else "pop refused"
+                text = "pop failed, trying another replica" if isinstance(error, Disconnected) else "pop rejected"
                 log.log(refusals.level(error), text, extra={"topic": topic, "group": group, "error": error})
                 tries += 1
                 await anyio.sleep(backoff.next_s())
@@ -599,10 +610,10 @@ class PopConsumer:
             attempt, tries = self._new_attempt(), 0
 
     async def _pop(self, addr: str, group: str, topic: str, wanted: Filter, start: Start, attempt: str) -> None:
-        """Pop for those who wait, and ahead of them from a backlog. Raises `TrimqError`.
+        """Pop messages for the waiting callers, and prefetch if there is a backlog. Raises `TrimqError`.
 
-        The broker does not hold a prefetch, since handlers may be slow by the time it finds something. So it ends soon,
-        and is not cancelled: a closing consumer has to release its messages.
+        A prefetch does not use long polling, since handlers may be slow by the time that messages arrive. It therefore
+        returns quickly, and is shielded from cancellation so that a closing consumer can release its messages.
         """
         place, options, offered, prefetch = (topic, group), self._options, self._offered, self._outstanding.prefetch
         count, ahead = offered.waiting + self._extra, 0
@@ -636,14 +647,14 @@ class PopConsumer:
             self._prefetching.leave(place)
 
     async def _release_stale(self) -> None:
-        """Release prefetched messages if the handlers have slowed down. Ends when none is waiting."""
+        """Release prefetched messages if the handlers have slowed down. Return when none is left waiting."""
         while any(owner_of(message).stale_at < inf for message in self._offered.ready) or self._prefetching.held:
             await anyio.sleep(self._outstanding.prefetch.stale_s / 2)
             await self._outstanding.release_unseen(anyio.current_time())
         self._releasing_stale = False
 
     def _new_attempt(self) -> str:
-        """Repeated after a lost answer, an ordered pop gets the same messages again instead of waiting for them."""
+        """Return a new attempt id. An ordered pop that is retried with the same id gets the same messages again."""
         return f"{self._instance.rng.getrandbits(64):016x}" if self._options.ordered else ""
 
     def _arrived(self, group: str, topic: str, wanted: Filter, found: list[Popped], *, prefetched: bool) -> None:
@@ -661,7 +672,7 @@ class PopConsumer:
             out = Out(outstanding, group, topic, popped, now, stale_at)
             message = decode_record(popped.record, queue, tags, out)
             if message is None:
-                self._tasks.start_soon(out.drop)  # the tag's hash was right and the tag is not
+                self._tasks.start_soon(out.drop)  # the tag's hash matched, but the tag does not
                 continue
             if popped.count or message.topic != topic:
                 message = replace(message, attempt=message.attempt + popped.count, topic=topic)
@@ -681,10 +692,10 @@ class PopConsumer:
             self._releasing_stale = True
             self._tasks.start_soon(self._release_stale)
 
-    # The end
+    # Shutdown
 
     def stop(self) -> None:
-        """No new messages from here on; iterations end."""
+        """Stop fetching messages, which ends `run` and all iteration."""
         self._stopped = True
         self._offered.close()
         if not self._options.ordered:
@@ -693,7 +704,7 @@ class PopConsumer:
             scope.cancel()
 
     async def _leave(self) -> None:
-        """Let handlers end, give back what nobody has looked at."""
+        """Wait for handlers and prefetches to finish, then release the undelivered messages."""
         await self._outstanding.in_process.let_end()
         await self._prefetching.let_end()
         await self._outstanding.give_back()
@@ -703,9 +714,9 @@ class PopConsumer:
 async def open_pop_consumer(
     instance: Instance, options: PopOptions, make: Callable[[Instance, PopOptions, anyio.abc.TaskGroup], C]
 ) -> AsyncIterator[C]:
-    """A pop consumer for the length of the block.
+    """Open a pop consumer for the duration of the block.
 
-    On the way out: no new messages, handlers get five seconds to end, what nobody has looked at is visible again.
+    Exiting stops delivery, gives handlers five seconds to finish, and releases the undelivered messages.
     """
     async with open_background() as tasks:
         consumer = make(instance, options, tasks)

@@ -1,7 +1,8 @@
-"""Sizes a pop consumer's prefetch by the speed of its handlers.
+"""Sizing of a pop consumer's prefetch by the speed of its handlers.
 
-A prefetched message is invisible to the other members and its lease runs, so a consumer prefetches only what it will
-finish within about 50 ms. A consumer with slow handlers or little traffic prefetches nothing. No I/O and no clock.
+A prefetched message is invisible to the other members while its lease runs down, so a consumer prefetches only what it
+will finish within about 50 ms. A consumer with slow handlers or little traffic prefetches nothing. This module does no
+I/O and reads no clock.
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ __all__ = ["Prefetch"]
 INTERVAL_S: Final = 0.1
 """Finished messages are counted over intervals of this length."""
 FINISHED_MIN: Final = 32
-"""Per interval. With fewer, one pop for each free handler keeps up."""
+"""The messages per interval needed for prefetching. Below it, one pop for each free handler keeps up."""
 LIMIT_MAX: Final = 512
 
 
 class Prefetch:
-    """Counts the messages that were finished promptly after their arrival."""
+    """A counter of the messages that were finished soon after their arrival."""
 
     __slots__ = ("_current", "_interval_ends", "_interval_s", "_previous", "_prompt_s", "stale_s")
 
@@ -26,19 +27,19 @@ class Prefetch:
         self._interval_s = min(INTERVAL_S, invisible_s / 20)
         self._prompt_s = 3 * self._interval_s
         self.stale_s = 10 * self._interval_s
-        """A prefetched message that has waited so long for a handler is released."""
+        """A prefetched message that has waited this long for a handler is released."""
         self._interval_ends = float("-inf")
         self._current = self._previous = 0
 
     def finished(self, arrived: float, now: float) -> None:
-        """Slow messages do not count: many slow handlers that end together are no reason to prefetch."""
+        """Count a finished message, unless it was slow: a burst of slow handlers does not justify a prefetch."""
         if now - arrived < self._prompt_s:
             if now >= self._interval_ends:
                 self._next_interval(now)
             self._current += 1
 
     def limit(self, now: float) -> int:
-        """Fetch up to this many more messages when fewer than this wait for a handler."""
+        """Return the prefetch size, which is also the number of waiting messages below which to fetch again."""
         if now >= self._interval_ends:
             self._next_interval(now)
         count = max(self._current, self._previous)

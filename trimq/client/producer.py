@@ -1,22 +1,20 @@
-"""The producer: `send` waits for one event; everything that costs happens per request, not per message.
+"""The producer. Each `send` waits for one event; the expensive work is done per request, not per message.
 
-A message is checked and encoded, gets a queue (`trimq.client.partitioner`), and joins the accumulator of that queue's
-replica group as soon as there is room (`InFlight`). The accumulators do the rest (`trimq.client.batcher` says how, and
-why nothing is stored twice). Choosing the queue:
-- sent before without a known outcome, or an explicit `queue=`: that queue, whatever happens,
-- `order_key`: by hash over all queues, as Java's SelectMessageQueueByHash does;
-  the queues of a group that is gone for a moment are among them,
-- else the topic's current queue, which moves on with every request and every full batch: one by one that is round
-  robin, under load whole batches go to one queue. A group in trouble is passed over.
+A message is validated, encoded and assigned a queue (`trimq.client.partitioner`). It then enters the accumulator of
+that queue's replica group, which batches, retries and deduplicates (`trimq.client.batcher`). The queue is chosen as
+follows:
 
-A topic that does not exist yet gets its first messages on all groups, so that it exists everywhere.
+- A message with an explicit `queue=`, or whose earlier send has an unknown outcome, always goes to that queue.
+- An `order_key` is hashed over all queues, as in Java's SelectMessageQueueByHash. These include the queues of a replica
+  group that is briefly missing from the route.
+- Any other message goes to the topic's current queue, which advances with every request and every full batch. Single
+  sends therefore go round-robin, and under load whole batches go to one queue. Unhealthy replica groups are skipped.
 
-`InFlight` has every message from its call until its outcome is known.
+The first messages for a topic that does not exist yet go to all replica groups, so that each of them creates it.
 
-There is room for so many messages and bytes; further sends wait in a queue, in the order of the
-calls, as order keys promise an order. Who has room enters the accumulator of the chosen queue's replica group. The
-outcome comes from there; or nobody waits any more, and then the accumulator says what is known of the message. Default
-deadlines have no timers: one task looks for those that have passed.
+`InFlight` tracks every message from the call until its outcome is known, and limits their number and total size. Sends
+over the limit wait in call order, which preserves the order per key. If the caller stops waiting, the accumulator
+reports whether the message may have been stored. Default deadlines need no timers: one task scans for expired ones.
 """
 
 from __future__ import annotations
@@ -57,7 +55,7 @@ __all__ = ["InFlight", "Producer", "ProducerStatistics", "SendStream", "open_pro
 
 
 class SendStream:
-    """Messages on their way whose receipts nobody waits for one by one. Made by `Producer.stream`."""
+    """A stream of sends that does not wait for each receipt. Use `Producer.stream` to open one."""
 
     def __init__(
         self,
@@ -70,10 +68,14 @@ class SendStream:
         self._idle: anyio.Event | None = None
         self._errors: list[TrimqError] = []
         self.stored = 0
-        """Messages acknowledged so far."""
+        """The number of messages acknowledged so far."""
 
     async def send(self, message: Message, /, *, queue: Queue | None = None) -> None:
-        """Queue one message; waits only while the producer has its `max_in_flight` in hand."""
+        """Queue one message, without waiting for it to be stored.
+
+        Blocks while the producer has `max_in_flight` unacknowledged messages. If the message is queued but then fails,
+        the error is raised by `drain` or at the end of the stream's block.
+        """
         slot = await self._admit(message, queue, self)
         if slot.outcome is not None:
             self._count(slot)
@@ -92,8 +94,11 @@ class SendStream:
             raise
 
     async def drain(self) -> None:
-        """Wait until everything queued so far is acknowledged. Raises an `ExceptionGroup` of what failed since the
-        last time."""
+        """Wait until every message queued so far has been acknowledged or has failed.
+
+        Raises:
+            ExceptionGroup: with the error of each send that failed since the last call.
+        """
         if self._pending:
             self._idle = anyio.Event()
             await self._idle.wait()
@@ -101,10 +106,10 @@ class SendStream:
             await anyio.lowlevel.checkpoint()
         if self._errors:
             errors, self._errors = self._errors, []
-            raise ExceptionGroup(f"{len(errors)} messages were not acknowledged", errors)
+            raise ExceptionGroup(f"{len(errors)} of the stream's messages failed", errors)
 
     def _settled(self, slot: Slot) -> None:
-        """For the producer: this message has its outcome."""
+        """Record a message's outcome. Called by the producer."""
         self._pending.pop(slot, None)
         self._count(slot)
         if not self._pending and self._idle is not None:
@@ -119,18 +124,18 @@ class SendStream:
             self.stored += 1
 
     def _abandon(self) -> None:
-        """Leaving early: what is still on its way is given up."""
+        """Abandon the pending messages, because the block is exiting early."""
         for slot in list(self._pending):
-            self._give_up(slot, "its stream was left")
+            self._give_up(slot, "the stream was closed")
 
 
 NEVER_COMPRESS = 1 << 62
-"""Brokers expand batches element by element and have no compressed form of them."""
+"""A compression threshold that is never reached. Brokers unpack batches by element, and have no compressed form."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProducerStatistics:
-    """What one producer has done so far, and has in hand now."""
+    """A snapshot of a producer's counters. All but `requests` count messages."""
 
     stored: int
     duplicates: int
@@ -138,16 +143,19 @@ class ProducerStatistics:
     unknown: int
     in_hand: int
     requests: int
-    """Send requests transmitted, retries included."""
+    """The number of send requests transmitted, including retries."""
 
     @property
     def in_flight(self) -> int:
-        """Messages without an outcome; the same as `in_hand`."""
+        """The number of messages whose outcome is not known yet. The same as `in_hand`."""
         return self.in_hand
 
 
 class Producer:
-    """Sends messages. Made by `Client.producer`; any number of tasks may use it at the same time."""
+    """A sender of messages. Use `Client.producer` to open one.
+
+    Any number of tasks may use a producer concurrently, and concurrent sends are batched automatically.
+    """
 
     def __init__(self, instance: Instance, options: ProducerOptions, tasks: anyio.abc.TaskGroup) -> None:
         self.group = options.group
@@ -163,16 +171,22 @@ class Producer:
     # Sending
 
     async def send(self, message: Message, /, *, queue: Queue | None = None) -> Receipt:
-        """Store one message and return where it is.
+        """Send one message, and return its receipt once it is stored.
 
-        Ends at the caller's deadline (`move_on_after`, `fail_after`), else after the client's default timeout, with
+        Failovers, lost connections and transient errors are retried until the deadline of the caller's cancel scope
+        (`move_on_after`, `fail_after`), or for the client's default timeout if there is none. If the call is cancelled,
+        the message may have been stored, and it is safe to send the same `Message` again.
 
-        - `NotStored`: surely not stored; send anything again,
-        - `SendUnknown`: may have been stored; send the *same* `Message` again, it is stored once,
-        - `BadRequest`, `NoRoute`, `Denied`: what the message says.
+        Args:
+            message: The message to send.
+            queue: The queue to send to. By default it is chosen by the order key, or else in rotation.
 
-        Failovers, lost connections and refusals that pass are dealt with inside. Cancelled from outside: as at the
-        deadline, but what is raised is the cancellation; sending the same `Message` again is safe then, too.
+        Raises:
+            NotStored: if the message was definitely not stored. It can be sent again, to any queue.
+            SendUnknown: if the message may have been stored. Send the *same* `Message` again; it is stored once.
+            BadRequest: if the message is invalid.
+            NoRoute: if no broker is available for the topic.
+            Denied: if the account or the topic does not permit the send.
         """
         operation = None
         if API in sys.modules and self.group != TRACE_GROUP:
@@ -196,9 +210,10 @@ class Producer:
         return receipt
 
     async def send_batch(self, messages: Sequence[Message], /, *, queue: Queue | None = None) -> Sequence[Receipt]:
-        """Store several messages of one topic in one queue, next to each other: all or none.
+        """Store several messages atomically, at consecutive offsets of one queue, and return their receipts.
 
-        With order keys, all must have the same. Raises as `send`; `SendUnknown.id` is the first message's.
+        All messages must have the same topic, order key and lite topic, and none may have a delay or priority. Raises
+        the same errors as `send`; `SendUnknown.id` is the id of the first message.
         """
         self._in_flight.check_open()
         if not messages:
@@ -214,7 +229,7 @@ class Producer:
             message.topic != head.topic or message.order_key != head.order_key or message.lite_topic != head.lite_topic
             for message in messages
         ):
-            raise BadRequest("a batch has one topic and one order key or lite topic")
+            raise BadRequest("all messages of a batch must have the same topic, order key and lite topic")
         if any(map(is_postponed, messages)):
             raise BadRequest("a batch cannot be delayed", advice="send delayed messages one by one")
         _check_no_priority(messages)
@@ -238,13 +253,16 @@ class Producer:
         return [_receipt(slot) for slot in slots]
 
     async def send_atomic(self, messages: Sequence[Message], /) -> Sequence[Receipt]:
-        """Store messages of several topics as one entry of one replica group's log: all or none, for every reader.
+        """Store messages of several topics atomically, and return their receipts.
 
-        All topics need queues in that group. A message with an `order_key` goes to the key's queue, and the first one
-        decides the group. If a later key belongs to another group, the send is refused for a compacted or logical
-        topic; in others the key picks a queue within the group, and is in order only with such atomic sends. Not for
-        delayed messages, and only with trimq's brokers.
-        Raises as `send`; `SendUnknown.id` is the first message's.
+        The messages become one entry in the log of one replica group, so consumers see all of them or none. Every topic
+        must have queues in that replica group. No message may have a delay or priority. Requires trimq brokers.
+
+        A message with an `order_key` goes to the key's queue, and the first key determines the replica group. If a
+        later key belongs to another replica group, the send is rejected for a compacted or logical topic. For other
+        topics the key selects a queue within the chosen group, and is then ordered only with similar atomic sends.
+
+        Raises the same errors as `send`; `SendUnknown.id` is the id of the first message.
         """
         self._in_flight.check_open()
         if not messages:
@@ -276,9 +294,10 @@ class Producer:
             group, queues = await place_atomic(routes, self._partitioners, messages)
 
     async def send_oneway(self, message: Message, /, *, queue: Queue | None = None) -> None:
-        """Hand a message to the connection and forget it: no answer, no repetition, no receipt.
+        """Send a message without waiting for a response. It is not retried, and may be lost.
 
-        Raises `NoRoute` or `Disconnected` when no broker can be reached.
+        Raises:
+            NoRoute, Disconnected: if no broker can be reached.
         """
         self._in_flight.check_open()
         outgoing = prepare(message, self._compress_over, self._compression)
@@ -290,13 +309,14 @@ class Producer:
                 await self._instance.links.get(addr)
                 await self._instance.remoting.oneway(addr, command)
                 return
-        raise NoRoute(f"no broker of {queue.group} can be reached")
+        raise NoRoute(f"cannot reach any broker of {queue.group}")
 
     @asynccontextmanager
     async def stream(self) -> AsyncIterator[SendStream]:
-        """Send without waiting for each receipt: `await s.send(m)` returns once the message is queued.
+        """Open a `SendStream`, for high throughput from one task.
 
-        Leaving the block waits until all are acknowledged; if some failed, an `ExceptionGroup` of their errors.
+        The stream's `send` returns as soon as the message is queued. Leaving the block waits for all acknowledgements,
+        and raises an `ExceptionGroup` of the errors if any send failed.
         """
         stream = SendStream(self._admit, self._in_flight.give_up)
         try:
@@ -306,26 +326,31 @@ class Producer:
             stream._abandon()
 
     async def recall(self, receipt: Receipt, /) -> bool:
-        """Cancel a message with `delay` or `at`. True: it will not be delivered. False: it does not wait (any more).
+        """Cancel a message that was sent with `delay` or `at`.
 
-        Raises `Denied` where brokers do not allow it (RocketMQ: `recallMessageEnable`), else as any call.
+        Returns:
+            True if the message will not be delivered, or False if it is no longer pending.
+
+        Raises:
+            BadRequest: if the message was sent without `delay` or `at`.
+            Denied: if the broker does not allow recalls (RocketMQ's `recallMessageEnable`).
         """
         if not receipt.recall_handle:
-            raise BadRequest(f"message {receipt.id} cannot be recalled: it was sent without `delay` and `at`")
+            raise BadRequest(f"cannot recall message {receipt.id}: it was not sent with `delay` or `at`")
         api = BrokerApi(self._instance)
         group = read_handle(receipt.recall_handle)[1] if receipt.queue.group == LOGICAL_GROUP else receipt.queue.group
         return await api.recall(group, receipt.queue.topic, receipt.recall_handle, self.group)
 
     def transaction(self, message: Message, /, *, queue: Queue | None = None) -> Transaction:
-        """A message that becomes visible only when the block is left without an exception: see `trimq.Transaction`.
+        """Return a `Transaction`, a block whose message becomes visible only if it exits without an exception.
 
-        The producer needs a group of its own and a `check` (`mq.producer(group, check=...)`).
+        The producer must have a dedicated group and a `check` callback: `mq.producer(group, check=...)`.
         """
         self._in_flight.check_open()
         if self._check is None:
             raise BadRequest(
-                f"the producer group {self.group!r} cannot say what became of its transactions",
-                advice="open it with `check=`: when this process dies between the halves, a broker asks",
+                f"the producer of group {self.group!r} has no transaction check",
+                advice="open it with `check=`, which brokers call if this process dies during a transaction",
             )
         return Transaction(self._instance, self.group, message, partial(self._send_half, message, queue))
 
@@ -338,10 +363,11 @@ class Producer:
     async def send_stored(
         self, messages: Iterable[tuple[Message, str, Queue | None]], *, keep: Collection[bytes] = ()
     ) -> list[Receipt | TrimqError]:
-        """Import messages that were stored before, in their order and without waiting for each.
+        """Import previously stored messages in order, and return a receipt or an error for each.
 
-        Each comes with its stored property string, which replaces the fields of the `Message` that are properties.
-        The broker's own properties are dropped from it, except those in `keep`.
+        The sends are pipelined. Each item is a message, its stored property string, and its queue or None. The property
+        string replaces the `Message` fields that are stored as properties. Properties that a broker added are dropped
+        from it, except those in `keep`.
         """
         slots: list[Slot | TrimqError] = []
         until = self._in_flight.loop.bounded_deadline(self._instance.default_timeout)
@@ -352,33 +378,33 @@ class Producer:
                 slots.append(await self._admit(message, queue, outgoing=outgoing, until=until))
             except TrimqError as error:
                 slots.append(error)
-        for slot in reversed(slots):  # when the last one has its outcome, most others have theirs
+        for slot in reversed(slots):  # once the last one has an outcome, most others have too
             if isinstance(slot, Slot) and slot.outcome is None:
                 await self._in_flight.wait_for(slot)
         return [slot if isinstance(slot, TrimqError) else _result(slot) for slot in slots]
 
     async def queues(self, topic: str) -> Sequence[Queue]:
-        """The queues that `send` chooses from, sorted."""
+        """Return the queues of a topic that `send` chooses from, sorted."""
         return (await self._partitioners.find(topic)).sorted
 
     def statistics(self) -> ProducerStatistics:
-        """A snapshot."""
+        """Return a snapshot of the producer's counters."""
         hand = self._in_flight
         return ProducerStatistics(
             hand.stored, hand.duplicates, hand.not_stored, hand.unknown, hand.count, hand.transmitted
         )
 
-    # A message's way in
+    # Submitting messages
 
     async def _in_order(self, topic: str, put_in: Callable[[Partitioner], Slot]) -> Slot:
-        """Put in as soon as the topic has a route, in the order of the calls: tasks that wait wake in any order."""
+        """Call `put_in` once the topic has a route, preserving call order although tasks wake in any order."""
         self._in_flight.check_open()
         if topic in self._partitioners.known:
             return put_in(self._partitioners.known[topic])
         entered: list[Slot] = []
 
         def enter(partitioner: Partitioner) -> None:
-            with suppress(Exception):  # met again below, in the task that it belongs to
+            with suppress(Exception):  # raised again below, in the task that it belongs to
                 entered.append(put_in(partitioner))
 
         awaited = self._partitioners.awaited.setdefault(topic, {})
@@ -442,7 +468,7 @@ class Producer:
         return slot
 
     def _put_together(self, slots: Sequence[Slot], *, bounded: bool) -> Slot:
-        """One bundle: all or none. Its first slot stands for it."""
+        """Submit the slots as one atomic bundle, and return the first, which represents it."""
         bundle = tuple(slots)
         began = anyio.current_time() if self._tracer is not None else 0.0
         for slot in bundle:
@@ -461,26 +487,28 @@ class Producer:
 
 def _check_no_priority(messages: Sequence[Message]) -> None:
     if any(message.priority is not None for message in messages):
-        raise BadRequest("messages with a priority cannot be stored together", advice="use send or stream")
+        raise BadRequest(
+            "messages with a priority cannot be sent in a batch or an atomic send", advice="use send or stream"
+        )
 
 
 def _receipt(slot: Slot) -> Receipt:
     outcome = slot.outcome
     if type(outcome) is StoredBatch:
         return outcome.receipt(slot)
-    assert isinstance(outcome, TrimqError), "waiting ends with an outcome"
+    assert isinstance(outcome, TrimqError), "a slot has an outcome after waiting"
     raise outcome
 
 
 def _result(slot: Slot) -> Receipt | TrimqError:
     outcome = slot.outcome
-    assert outcome is not None, "waiting ends with an outcome"
+    assert outcome is not None, "a slot has an outcome after waiting"
     return outcome.receipt(slot) if isinstance(outcome, StoredBatch) else outcome
 
 
 @asynccontextmanager
 async def open_producer(instance: Instance, options: ProducerOptions) -> AsyncIterator[Producer]:
-    """A producer for the length of the block; on the way out whoever still waits in `send` is told what is known."""
+    """Open a producer for the duration of the block. On exit, pending sends fail with `NotStored` or `SendUnknown`."""
     async with instance.open_tasks() as tasks:
         producer = Producer(instance, options, tasks)
         instance.add_producer(options.group)
@@ -500,13 +528,13 @@ async def open_producer(instance: Instance, options: ProducerOptions) -> AsyncIt
 
 
 SWEEP_S = 0.05
-"""How often messages whose default deadline has passed are looked for."""
+"""The interval between scans for messages whose default deadline has passed."""
 
 REST_AFTER = 20
-"""Looks that found nothing in hand; then the next message is waited for. An application may have many producers."""
+"""The number of empty scans after which the task sleeps until the next send, so that idle producers cost nothing."""
 
 BYTES_MAX = 64 * 1024 * 1024
-"""Bodies of unsettled messages; above it `send` waits, whatever their number."""
+"""The limit on the total size of unacknowledged messages. At this size `send` blocks, whatever their number."""
 
 
 def _event_loop() -> EventLoop:
@@ -518,7 +546,7 @@ def _event_loop() -> EventLoop:
 
 
 class InFlight:
-    """See the module docstring. `run` is its task."""
+    """A producer's messages, from submission until their outcome is known. `run` is its background task."""
 
     def __init__(
         self, instance: Instance, options: ProducerOptions, tasks: anyio.abc.TaskGroup, tracer: Tracer | None
@@ -528,16 +556,16 @@ class InFlight:
         self._options = options
         self._tasks = tasks
         self._pid = f"{instance.rng.getrandbits(64):016x}" if options.idempotent else None
-        """The producer's id, by which brokers know what they have stored of it."""
+        """The producer id, which brokers use for deduplication."""
         self._tracer = tracer
         self._drivers: dict[str | Queue, Sender] = {}
-        """By replica group. A logical queue has an accumulator of its own, which follows it from group to group."""
+        """The senders by replica group. A logical queue has its own, which follows it between replica groups."""
         self._entered = 0
         self._bytes_entered = 0
         self._wait_queue: deque[tuple[Slot, ...]] = deque()
-        """Messages (or explicit batches) that wait for room, in the order of their calls."""
+        """Messages and explicit batches that wait for capacity, in call order."""
         self._rest: anyio.Event | None = None
-        """Set by the next message: nothing has been in hand for a while, and nothing is looked for."""
+        """The event on which `run` sleeps while the producer is idle. The next message sets it."""
         self.rerouter = Rerouter(
             instance,
             self.partitioners,
@@ -553,23 +581,23 @@ class InFlight:
 
     @property
     def count(self) -> int:
-        """Messages without an outcome, waiting ones included."""
+        """The number of messages without an outcome, including those that wait for capacity."""
         return self._entered + sum(map(len, self._wait_queue))
 
     @property
     def transmitted(self) -> int:
-        """Send requests so far, repetitions included."""
+        """The number of send requests so far, including retries."""
         return sum(driver.transmitted for driver in self._drivers.values())
 
-    # The way in
+    # Admission
 
     def check_open(self) -> None:
-        """Raises `NotStored` when the producer's block was left."""
+        """Raise `NotStored` if the producer is closed."""
         if self._closed:
             raise NotStored("the producer is closed", advice="send inside its `async with` block")
 
     def submit(self, unit: tuple[Slot, ...]) -> None:
-        """Into an accumulator, or last in the wait queue: order keys promise that no send overtakes another."""
+        """Add messages to an accumulator, or to the end of the wait queue, so that no send overtakes another."""
         if self._closed:
             self.check_open()
         if self._rest is not None:
@@ -599,7 +627,7 @@ class InFlight:
             self._entered += 1
             self._bytes_entered += slot.message.size
             if slot.stream is not None:
-                # Its sender waits for the place only; from here on it has the client's own time.
+                # A stream's caller waits only for admission. From here on, the default timeout applies.
                 slot.deadline = anyio.current_time() + self._instance.default_timeout
                 if slot.entry is not None:
                     slot.entry.set()
@@ -623,7 +651,7 @@ class InFlight:
         return driver is None or (driver.healthy and driver.quick)
 
     def _driver(self, queue: Queue) -> Sender:
-        """Of a logical queue, or of a replica group that has none yet."""
+        """Return the sender of a logical queue, or of a replica group that has none yet, creating it if needed."""
         if (driver := self._drivers.get(queue)) is not None:
             return driver
         logical = queue if queue.group == LOGICAL_GROUP else None
@@ -645,7 +673,7 @@ class InFlight:
         return driver
 
     def _rehome(self, driver: Sender, slots: list[Slot]) -> None:
-        """A group is in trouble: what is not bound to it goes to another one, if there is one."""
+        """Move unpinned messages from an unhealthy replica group to a healthy one, if there is one."""
         moved = False
         for slot in slots:
             partitioner = self.partitioners.known.get(slot.queue.topic)
@@ -664,7 +692,7 @@ class InFlight:
             driver.wake()
 
     def _refused_here(self, slots: list[Slot], error: TrimqError) -> None:
-        """Their replica group takes no messages of this topic: another one may. When none does, that is the outcome."""
+        """Try other replica groups for messages whose group rejects their topic. Fail them if none is left."""
         self._instance.routes.doubt(slots[0].queue.topic)
         for slot in slots:
             slot.refused_by += (slot.queue.group,)
@@ -682,27 +710,27 @@ class InFlight:
         driver.accumulator.put(slot)
         driver.wake()
 
-    # The way out
+    # Completion
 
     async def wait_for(self, slot: Slot) -> None:
-        """Until the outcome is known; decides it when the deadline passes or the caller is cancelled."""
+        """Wait for the message's outcome. Abandon the message at the deadline, or if the caller is cancelled."""
         try:
             if slot.outcome is not None:
                 await anyio.lowlevel.checkpoint()
                 return
             slot.event = self.loop.sleeper()
             if not slot.bounded:
-                await slot.event.wait()  # the sweep watches the default deadline: no timer per message
+                await slot.event.wait()  # `run` enforces the default deadline, to avoid a timer per message
             else:
                 with anyio.CancelScope(deadline=slot.deadline):
                     await slot.event.wait()
-                self.give_up(slot, "no answer before the deadline")
+                self.give_up(slot, "timed out waiting for a response")
         except BaseException:
             self.give_up(slot, "cancelled")
             raise
 
     def settled(self, slot: Slot) -> None:
-        """The sink of all slots."""
+        """Account for a settled slot and wake its waiter. This is the `sink` of every slot."""
         if slot.entered:
             self._entered -= 1
             self._bytes_entered -= slot.message.size
@@ -732,7 +760,7 @@ class InFlight:
         tracer.sent(slot.message.message, self._options.group, host, anyio.current_time() - slot.began, receipt)
 
     def give_up(self, slot: Slot, why: str) -> None:
-        """Nobody waits any more: take it out, and say what is known of it."""
+        """Abandon a message, and settle it with `NotStored` or `SendUnknown`."""
         if slot.outcome is not None:
             return
         known = GivenUp.NOT_STORED
@@ -740,7 +768,7 @@ class InFlight:
         if driver is not None and slot.entered:
             known = driver.accumulator.give_up(slot)
             driver.wake()
-        reason = f"; last: {driver.last_error.message}" if driver is not None and driver.last_error else ""
+        reason = f"; last error: {driver.last_error.message}" if driver is not None and driver.last_error else ""
         for each in slot.bundle or (slot,):
             message = each.message.message
             error: TrimqError
@@ -753,7 +781,7 @@ class InFlight:
             each.settle(error)
 
     async def run(self) -> None:
-        """Notice silence, and give up what ran out of its default time: one task instead of many timers."""
+        """Detect unresponsive brokers, and abandon messages whose default deadline has passed."""
         empty = REST_AFTER
         while True:
             if self._entered or self._wait_queue:
@@ -769,15 +797,18 @@ class InFlight:
             for driver in tuple(self._drivers.values()):
                 driver.check_at(now)
                 for slot in driver.accumulator.expired(now):
-                    self.give_up(slot, "no answer before the deadline")
+                    self.give_up(slot, "timed out waiting for a response")
             for slot in [each for each in self.rerouter.slots() if each.deadline <= now]:
-                self.give_up(slot, "no new route before the deadline")
+                self.give_up(slot, "timed out waiting for a new route")
             while self._wait_queue and self._wait_queue[0][0].deadline <= now and self._wait_queue[0][0].stream is None:
-                self.give_up(self._wait_queue[0][0], f"{self._options.max_in_flight} messages are in flight")
+                self.give_up(
+                    self._wait_queue[0][0],
+                    f"timed out waiting for capacity (max_in_flight={self._options.max_in_flight})",
+                )
                 self._admit_waiting()
 
     def close(self) -> None:
-        """Nothing more is sent; whoever still waits is told what is known."""
+        """Stop sending, and fail all pending messages with `NotStored` or `SendUnknown`."""
         self._closed = True
         for unit in list(self._wait_queue):
             self.give_up(unit[0], "the producer was closed")

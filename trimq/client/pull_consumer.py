@@ -1,16 +1,10 @@
-"""Reading queues by hand: one read at a time, a replay from start to end, or assigned queues that are read ahead.
+"""The pull consumer: single reads, replays of a topic, and assigned queues with prefetch.
 
-Nothing is acknowledged here: the position is the reader's own. With a consumer group, `commit` and `committed` keep
-positions at the brokers. Three ways to read:
-- `read(queue, offset)`: one request, one answer,
-- `iterate(topic)`: everything between two points, or endlessly with `follow=True`,
-- `assign` + `poll`: several queues, each read ahead by a task, as RocketMQ's lite pull consumer does.
+`Replay` and `Following` are plain iterator objects, not async generators, so a loop over them can be abandoned at any
+point without cleanup, also under Trio.
 
-Iterating over a topic: its past, merged across queues by store time, or what comes, as it comes.
-
-Plain iterator objects, no generators: a loop over them may be left at any point, under Trio too, without anything to
-close. One business key is looked for by the brokers, where they evaluate SQL92 (`KEYS CONTAINS`), and compared exactly
-here; where they do not, everything travels and is compared here.
+A search by key uses the SQL92 filter `KEYS CONTAINS` on brokers that support it, and the client then compares the keys
+exactly. Other brokers send every message, and the client does all the filtering.
 """
 
 from __future__ import annotations
@@ -45,14 +39,24 @@ __all__ = ["Following", "PullConsumer", "Replay", "keyed", "open_pull_consumer"]
 log = logging.getLogger(__name__)
 
 READ_AHEAD = 256
-"""Messages that `assign` reads ahead per queue."""
+"""The number of messages that `assign` prefetches per queue."""
 
 FOLLOW_RETRY_S = 1.0
-"""A new queue that could not be taken up is tried again after this."""
+"""The delay before retrying a new queue that could not be assigned."""
 
 
 class PullConsumer:
-    """See the module docstring. Made by `Client.pull`."""
+    """A consumer that reads the queues and offsets that the application chooses. Use `Client.pull` to open one.
+
+    There are three ways to read:
+
+    - `read(queue, offset)` makes a single request.
+    - `iterate(topic)` yields all messages between two points, or continues indefinitely with `follow=True`.
+    - `assign` and `poll` prefetch from several queues in the background, like RocketMQ's lite pull consumer.
+
+    Messages are not acknowledged or retried. If the consumer has a consumer group, `commit` and `committed` store and
+    read its offsets on the brokers. Nothing is committed automatically.
+    """
 
     def __init__(self, instance: Instance, options: PullOptions, tasks: anyio.abc.TaskGroup) -> None:
         self.group = options.group
@@ -65,22 +69,24 @@ class PullConsumer:
         self._ahead = _ReadAhead(instance)
         self._owner = _Unacknowledged(instance)
 
-    # One read at a time
+    # Single reads
 
     async def queues(self, topic: str) -> Sequence[Queue]:
-        """All queues of a topic as the name server knows them now, sorted.
+        """Return all queues of a topic, sorted, from a fresh name server query.
 
-        Raises `NoRoute` when it does not exist, or when a replica group that has stored a message of ours is not named.
+        Raises:
+            NoRoute: if the topic does not exist, or if its route lacks a replica group that has stored a message from
+                this client.
         """
         return (await self._instance.routes.whole(topic)).read_queues
 
     async def bounds(self, queue: Queue) -> tuple[int, int]:
-        """The oldest offset still kept, and one past the newest."""
+        """Return a queue's oldest retained offset, and the offset after its newest message."""
         await self._instance.routes.route(queue.topic)
         return await self._api.first_offset(queue), await self._api.end_offset(queue)
 
     async def offset_at(self, queue: Queue, when: datetime) -> int:
-        """The first message stored at or after a time."""
+        """Return the offset of the first message that was stored at or after `when`."""
         await self._instance.routes.route(queue.topic)
         return await self._api.offset_at(queue, to_ms(when))
 
@@ -94,11 +100,18 @@ class PullConsumer:
         filter: Filter = EVERYTHING,
         replica: str | None = None,
     ) -> Batch:
-        """Read up to `max` messages from an offset on, waiting up to `wait` seconds while there are none.
+        """Read a batch of messages from one queue.
 
-        An offset outside the queue gives an empty batch whose `next_offset` is the nearest one inside. `replica` is an
-        `ip:port` of the group to read through; by default the leader, or any replica that answers. A broker
-        may give fewer than `max` (Apache's at most 32).
+        An offset outside the queue returns an empty batch, whose `next_offset` is the nearest valid offset.
+
+        Args:
+            queue: The queue to read.
+            offset: An offset, `Start.FIRST`, `Start.LAST` or a time.
+            max: The maximum number of messages. A broker may return fewer; RocketMQ returns at most 32.
+            wait: The number of seconds to wait if there are no messages (long polling).
+            filter: A `Tag` or `Sql` filter.
+            replica: The `ip:port` of the replica to read from. Defaults to the leader, or else any replica that
+                responds.
         """
         pulled = await self.read_stored(queue, offset, max=max, wait=wait, filter=filter, replica=replica)
         messages: list[Received] = []
@@ -117,9 +130,9 @@ class PullConsumer:
         replica: str | None = None,
         uid: int | None = None,
     ) -> Pulled:
-        """As `read`, but the messages stay the records that the broker keeps: for copies of them.
+        """Like `read`, but return the records as the broker stores them, for copying.
 
-        `uid`: the `Pulled.uid` that the offset belongs to, or 0 to learn it.
+        `uid` is the `Pulled.uid` of the queue that the offset refers to. Pass 0 to find it out.
         """
         await self._instance.routes.route(queue.topic)
         at = await self._api.offset_of(queue, offset)
@@ -133,9 +146,9 @@ class PullConsumer:
                 )
             except Disconnected as error:
                 failure = error
-        raise failure or Disconnected(f"no address of {queue.group} is known")
+        raise failure or Disconnected(f"no address is known for replica group {queue.group}")
 
-    # A replay
+    # Replay
 
     def iterate(
         self,
@@ -147,17 +160,23 @@ class PullConsumer:
         filter: Filter = EVERYTHING,
         key: str | None = None,
     ) -> AsyncIterator[Received]:
-        """Every message of a topic from `start` on, in the order in which a replica group stored them; those of several
-        groups by store time.
+        """Iterate over the messages of a topic.
 
-        Ends at `until`, else at the end that each queue had when the iteration began. With `follow` it never ends and
-        messages come as they arrive, without an order across queues, those of queues that the topic gets later too;
-        its reading ends with this consumer's block.
-        `key`: only messages with this business key; brokers that evaluate SQL92 send no others.
+        Messages of one replica group come in the order in which it stored them, and replica groups are merged by store
+        time.
+
+        Args:
+            topic: The topic to read.
+            start: Where to start in each queue: an offset, `Start.FIRST`, `Start.LAST` or a time.
+            until: Stop at this time. By default, stop at the end that each queue had when the iteration started.
+            follow: Keep yielding new messages, also from queues that are added later. There is then no order across
+                queues. Fetching stops when this consumer is closed. Cannot be combined with `until`.
+            filter: A `Tag` or `Sql` filter.
+            key: Yield only messages that have this key. Brokers that support SQL92 filter by it.
         """
         if follow:
             if until is not None:
-                raise BadRequest("follow and until contradict each other")
+                raise BadRequest("follow and until cannot be combined")
             consumer = PullConsumer(self._instance, self._options, self._tasks)
             return Following(consumer, self._api, topic, start, filter, key)
         return Replay(self, self._api, topic, start, until, filter, key)
@@ -165,9 +184,10 @@ class PullConsumer:
     # Assigned queues
 
     async def assign(self, queues: Mapping[Queue, Position] | Iterable[Queue], *, filter: Filter = EVERYTHING) -> None:
-        """Read these queues from now on, and no others; queues that stay keep their place.
+        """Set the queues that `poll` reads, replacing the previous assignment.
 
-        Without positions each begins at the group's committed offset, else at its start.
+        `queues` can map each queue to its start position. Without a position, a queue that is already assigned
+        continues where it is, and a new one starts at the group's committed offset, or else at its first message.
         """
         wanted: dict[Queue, Position | None]
         wanted = dict(queues) if isinstance(queues, Mapping) else dict.fromkeys(queues)
@@ -197,7 +217,7 @@ class PullConsumer:
         self._drop_stale()
 
     def _moved(self, queue: Queue) -> None:
-        """The broker has sent a reader to another offset."""
+        """Update the position after the broker has redirected a reader to another offset."""
         self._positions[queue] = self._readers[queue].position
         self._drop_stale()
 
@@ -208,7 +228,7 @@ class PullConsumer:
         return committed if committed is not None else await self._api.first_offset(queue)
 
     async def seek(self, queue: Queue, position: Position) -> None:
-        """Go on reading an assigned queue from another place."""
+        """Move the read position of an assigned queue, and discard its prefetched messages."""
         reader = self._reader(queue)
         offset = await self._api.offset_of(queue, position)
         self._positions[queue] = offset
@@ -216,7 +236,7 @@ class PullConsumer:
         self._drop_stale()
 
     def position(self, queue: Queue) -> int:
-        """The offset behind the last message that `poll` gave of this queue."""
+        """Return the offset after the last message that `poll` returned from an assigned queue."""
         self._reader(queue)
         return self._positions[queue]
 
@@ -226,7 +246,7 @@ class PullConsumer:
         return frozenset(self._readers)
 
     async def poll(self, *, max: int = 32, wait: float = 15.0) -> list[Received]:
-        """Up to `max` messages of the assigned queues, waiting up to `wait` seconds while there are none."""
+        """Return up to `max` messages from the assigned queues, or an empty list if none arrives in `wait` seconds."""
         if not self._readers:
             raise BadRequest("no queue is assigned", advice="call assign() first")
         await anyio.lowlevel.checkpoint()
@@ -242,7 +262,7 @@ class PullConsumer:
         return batch
 
     async def follow(self, topic: str, position: Position, *, filter: Filter = EVERYTHING) -> None:
-        """Assign all queues of a topic, and from now on each that it gets, from its first message on."""
+        """Assign all queues of a topic at `position`. Queues that are added later are assigned from their start."""
         routes = self._instance.routes
         routes.want(topic)
         try:
@@ -264,7 +284,7 @@ class PullConsumer:
                     try:
                         await self.assign({**dict.fromkeys(self._readers), **dict.fromkeys(new, 0)}, filter=filter)
                     except TrimqError as error:
-                        log.info("new queues not read yet", extra={"topic": topic, "error": error})
+                        log.info("cannot assign new queues, retrying", extra={"topic": topic, "error": error})
                         await anyio.sleep(FOLLOW_RETRY_S)
                         continue
                 await news.wait()
@@ -286,17 +306,21 @@ class PullConsumer:
             if isinstance(message._home, QueueLease) and not message._home.process.dropped
         )
 
-    # Positions at the brokers
+    # Committed offsets
 
     async def committed(self, queue: Queue) -> int | None:
-        """The consumer group's committed offset, None when there is none: never lower than an answer before."""
+        """Return the consumer group's committed offset, or None if it has none.
+
+        The result is never older than that of an earlier call.
+        """
         await self._instance.routes.route(queue.topic)
         return await self._api.committed(self._need_group(), queue)
 
     async def commit(self, offsets: Mapping[Queue, int] | None = None) -> None:
-        """Commit offsets for the consumer group, by default those that `poll` has reached. Durable when it returns.
+        """Commit offsets for the consumer group, and wait until they are durable.
 
-        A lower offset than before is taken too: that is a deliberate seek.
+        `offsets` defaults to the positions that `poll` has reached. An offset lower than the committed one is accepted,
+        and rewinds the group.
         """
         group = self._need_group()
         uids = {queue: reader.uid for queue, reader in self._readers.items()} if offsets is None else {}
@@ -311,7 +335,7 @@ class PullConsumer:
 
 
 class _ReadAhead:
-    """The `Sink` of a pull consumer's readers: what they have read waits here for `poll`."""
+    """The `Sink` of a pull consumer's readers, which buffers their messages for `poll`."""
 
     def __init__(self, instance: Instance) -> None:
         self.ready: deque[Received] = deque()
@@ -329,13 +353,13 @@ class _ReadAhead:
         self.news.set()
 
     def forgot(self, holding: QueueLease) -> None:
-        """Nothing is counted here."""
+        """Do nothing: this sink keeps no byte count."""
 
     def entered(self, message: Received) -> None:
-        """Nobody waits for these messages."""
+        """Do nothing: message blocks are not tracked."""
 
     def left(self, message: Received) -> None:
-        """Nobody waits for these messages."""
+        """Do nothing: message blocks are not tracked."""
 
     def finished(self, holding: QueueLease, message: Received) -> None:
         holding.process.finish(message.offset, len(message.body))
@@ -355,14 +379,14 @@ class _ReadAhead:
         raise _not_acknowledged()
 
     async def settle(self, holding: QueueLease) -> None:
-        """Nothing of it is in a handler."""
+        """Do nothing: a pull consumer has no handlers to wait for."""
 
     def is_settled(self, holding: QueueLease) -> bool:
         return True
 
 
 class _Unacknowledged:
-    """The home of messages that were read, not delivered: leaving their block normally does nothing."""
+    """The owner of messages that were only read. Acknowledging them does nothing."""
 
     def __init__(self, instance: Instance | None = None) -> None:
         self._instance = instance
@@ -384,7 +408,7 @@ class _Unacknowledged:
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
         if self._instance is None:
-            raise BadRequest("this message was read without a client")
+            raise BadRequest("cannot reply to a message that was read without a client")
         await send_reply(self._instance, message, body, tag=tag, own=properties)
 
     async def suspend(self, message: Received, after: timedelta) -> None:
@@ -396,24 +420,24 @@ UNACKNOWLEDGED = _Unacknowledged()
 
 def _not_acknowledged() -> BadRequest:
     return BadRequest(
-        "a message that was read by a pull consumer cannot be handed back",
+        "a message from a pull consumer cannot be retried, released or dead-lettered",
         advice="read it again from its offset, or use subscribe()",
     )
 
 
 @asynccontextmanager
 async def open_pull_consumer(instance: Instance, options: PullOptions) -> AsyncIterator[PullConsumer]:
-    """A pull consumer for the length of the block. Nothing is committed on the way out."""
+    """Open a pull consumer for the duration of the block. Nothing is committed on exit."""
     async with open_background() as tasks:
         yield PullConsumer(instance, options, tasks)
 
 
 READ_COUNT = 256
-"""Messages asked for at once."""
+"""The number of messages that a replay requests at a time."""
 
 
 class _Reading(Protocol):
-    """What is needed of a pull consumer to replay."""
+    """The part of a pull consumer that `Replay` uses."""
 
     async def queues(self, topic: str) -> Sequence[Queue]: ...
 
@@ -423,7 +447,7 @@ class _Reading(Protocol):
 
 
 class _Polling(Protocol):
-    """What is needed of a pull consumer to follow."""
+    """The part of a pull consumer that `Following` uses."""
 
     async def queues(self, topic: str) -> Sequence[Queue]: ...
 
@@ -433,7 +457,7 @@ class _Polling(Protocol):
 
 
 def keyed(wanted: Filter, key: str) -> Sql:
-    """A condition that a broker can evaluate: what `wanted` wants, and whose KEYS hold the key somewhere."""
+    """Return a SQL92 filter for the messages that match `wanted` and have `key` as a substring of KEYS."""
     condition = f"KEYS CONTAINS {_quoted(key)}"
     if isinstance(wanted, Sql):
         return Sql(f"({wanted.expression}) AND {condition}")
@@ -447,7 +471,7 @@ def _quoted(text: str) -> str:
 
 
 async def _narrowed(api: BrokerApi, queues: Sequence[Queue], wanted: Filter, key: str | None) -> Filter:
-    """The filter to read with: with the key in it, if all brokers evaluate that."""
+    """Return the filter to read with, which includes the key if all brokers can evaluate that."""
     if key is None:
         return wanted
     narrow = keyed(wanted, key)
@@ -462,7 +486,7 @@ async def _narrowed(api: BrokerApi, queues: Sequence[Queue], wanted: Filter, key
 
 
 class Replay(AsyncIterator[Received]):
-    """Every message between a start and an end, oldest first."""
+    """An iterator over the messages between a start and an end, oldest first."""
 
     def __init__(
         self,
@@ -483,7 +507,7 @@ class Replay(AsyncIterator[Received]):
         self._key = key
         self._runs: list[_Run] | None = None
         self._heads: list[tuple[int, int, int, Received]] = []
-        """(store time, position, run, message): the next message of each queue, as a heap."""
+        """A heap of (store time, position, run, message), with the next message of each queue."""
 
     async def __anext__(self) -> Received:
         if self._runs is None:
@@ -497,7 +521,7 @@ class Replay(AsyncIterator[Received]):
         if not self._heads:
             raise StopAsyncIteration
         *_, index, message = self._heads[0]
-        following = await self._runs[index].next()  # first, so that a cancelled call has taken nothing out
+        following = await self._runs[index].next()  # read first, so that cancellation loses no message
         if following is None:
             heapq.heappop(self._heads)
         else:
@@ -518,7 +542,7 @@ class Replay(AsyncIterator[Received]):
 
 
 class _Run:
-    """One queue of a replay, from an offset up to an end."""
+    """One queue's range of offsets in a replay."""
 
     def __init__(
         self, consumer: _Reading, queue: Queue, offset: int, end: int, wanted: Filter, key: str | None
@@ -536,7 +560,7 @@ class _Run:
             count = min(READ_COUNT, self._end - self._offset)
             batch = await self._consumer.read(self._queue, self._offset, max=count, wait=0, filter=self._wanted)
             if not batch.messages and batch.next_offset <= self._offset:
-                return None  # what was there has expired meanwhile
+                return None  # the remaining messages have expired meanwhile
             self._messages.extend(
                 message
                 for message in batch.messages
@@ -547,7 +571,7 @@ class _Run:
 
 
 class Following(AsyncIterator[Received]):
-    """Every message from a start on, without an end."""
+    """An endless iterator over the messages from a start position."""
 
     def __init__(
         self, consumer: _Polling, api: BrokerApi, topic: str, start: Position, wanted: Filter, key: str | None = None

@@ -1,17 +1,7 @@
-"""The consumer that is handed its messages: prefetch, delivery, acknowledgement, retry.
+"""The push consumer: prefetch, delivery, acknowledgement and retries.
 
-    async with client.subscribe("orders", group="billing") as orders:
-        async for message in orders:
-            async with message:
-                ...
-
-Promises: each message is delivered until it was acknowledged or dead-lettered (at least once); the committed offset
-of a queue is its smallest unfinished one; with `ordered=True` a queue has one reader in the whole group (a lock at
-the broker) and its messages come one at a time, in order, a failed one again before the next. What is read ahead is
-bounded by `Limits`.
-
-Tasks: one per assigned queue (`Reader`), a few per consumer (`Assignment`), none per message. What was read and is not
-finished is the business of `HandlerQueue`.
+A consumer runs one task for each assigned queue (`Reader`), a few for itself (`Assignment`), and none per message.
+`HandlerQueue` tracks the messages that were fetched but are not finished.
 """
 
 from __future__ import annotations
@@ -49,7 +39,10 @@ log = library_log(__name__)
 def describe(
     options: ConsumerOptions, topics: Mapping[str, Filter], version: int, *, model: str = "CLUSTERING"
 ) -> ConsumerData:
-    """The heartbeat's part of one consumer. `version`: when it subscribed (ms); brokers keep the newest filters."""
+    """Return a consumer's part of the heartbeat.
+
+    `version` is the subscription time in milliseconds. Brokers keep the filters with the highest version.
+    """
     start = options.start
     return ConsumerData(
         groupName=options.group,
@@ -63,17 +56,17 @@ def describe(
 
 
 LISTENER_MAX = 256
-"""Changes kept for a listener that does not look; the oldest go."""
+"""The number of changes buffered for a slow listener. Older ones are dropped."""
 
 
 class RebalanceListeners:
-    """All listeners of one consumer."""
+    """The listeners for one consumer's assignment changes."""
 
     def __init__(self) -> None:
         self._listeners: list[_Listener] = []
 
     def listen(self) -> AsyncIterator[Rebalance]:
-        """Each change from now on; ends with the consumer."""
+        """Return an iterator over future changes, which ends when the consumer stops."""
         listener = _Listener()
         self._listeners.append(listener)
         return listener
@@ -88,7 +81,7 @@ class RebalanceListeners:
 
 
 class _Listener(AsyncIterator[Rebalance]):
-    """One iteration over `changes`."""
+    """The iterator that `PushConsumer.changes` returns."""
 
     def __init__(self) -> None:
         self._changes: deque[Rebalance] = deque(maxlen=LISTENER_MAX)
@@ -114,7 +107,7 @@ class _Listener(AsyncIterator[Rebalance]):
 
 
 class Pace:
-    """Says when the next message may be handed out. Pure: `now` is passed in."""
+    """A rate limiter that spaces messages evenly. The caller passes in the time."""
 
     __slots__ = ("_gap_s", "_next")
 
@@ -123,14 +116,29 @@ class Pace:
         self._next = 0.0
 
     def wait_s(self, now: float) -> float:
-        """Reserve the next turn; seconds until it comes. What was not used is not saved up."""
+        """Reserve the next slot, and return the seconds until it starts. Unused slots do not accumulate."""
         turn = max(now, self._next)
         self._next = turn + self._gap_s
         return turn - now
 
 
 class PushConsumer:
-    """See the module docstring. Made by `Client.subscribe`."""
+    """A consumer group member that receives the messages of its assigned queues. Use `Client.subscribe` to open one.
+
+        async with mq.subscribe("orders", group="billing") as orders:
+            async for message in orders:
+                async with message:
+                    ...
+
+    Iterate over it as above, or pass a handler to `run`. Messages are prefetched up to the consumer's `Limits`.
+
+    Delivery is at-least-once: a message is redelivered until it is acknowledged or dead-lettered. The committed offset
+    of a queue is that of its oldest unfinished message. With `ordered=True`, a lock on the broker gives each queue a
+    single reader in the group. Its messages are delivered one at a time, and a failed one is retried before the next.
+
+    When the block exits, running handlers get five seconds to finish. The consumer then commits its offsets and leaves
+    the group.
+    """
 
     def __init__(self, instance: Instance, options: PushOptions, tasks: anyio.abc.TaskGroup) -> None:
         self.group = options.group
@@ -148,16 +156,16 @@ class PushConsumer:
         self._since_ms = instance.clock.wall_ms()
         self._version = self._since_ms
         self._matched: set[str] = set()
-        """Topics that are read because they match a pattern."""
+        """The topics that are consumed because they match a pattern."""
         self._described = self._describe(self._since_ms)
 
-    # For applications
+    # Public API
 
     def __aiter__(self) -> AsyncIterator[Received]:
         return self
 
     async def __anext__(self) -> Received:
-        """The next message of any assigned queue. Ends when the consumer's block is left."""
+        """Return the next message from any assigned queue. Iteration ends when the consumer stops."""
         await self._checkpoint()
         while True:
             message = await self._delivery.offered.take()
@@ -170,7 +178,10 @@ class PushConsumer:
             return message
 
     async def _my_turn(self, pace: Pace, message: Received, owner: QueueLease) -> bool:
-        """Wait for the rate limit; False when the queue was lost meanwhile. Cancelled: the message is still to come."""
+        """Wait for the rate limiter, and return False if the queue was revoked meanwhile.
+
+        If cancelled, put the message back.
+        """
         try:
             await anyio.sleep(pace.wait_s(anyio.current_time()))
         except BaseException:
@@ -185,40 +196,54 @@ class PushConsumer:
         concurrency: int = 20,
         task_status: anyio.abc.TaskStatus[None] = anyio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Call `handler` for every message, up to `concurrency` at a time, until the consumer's block is left.
+        """Call `handler` for each message, up to `concurrency` at a time, until the consumer stops.
 
-        Returning acknowledges; raising is as in a message's block (`Retry`, `DeadLetter`, any other exception: later
-        again). Start it with `await nursery.start(consumer.run, handler)`. A plain function runs in a worker thread.
+        A message is acknowledged when its handler returns. Exceptions have the same effect as in the message's block
+        (see `Received`). A plain function runs in a worker thread.
+
+        To run it in the background, use `await nursery.start(consumer.run, handler)`.
         """
         check_concurrency(concurrency)
         await run_handlers(self, handler, concurrency=concurrency, task_status=task_status)
 
     async def subscribe(self, topic: str, filter: Filter = EVERYTHING) -> None:
-        """Read another topic too; what is sent to it after this returns will be delivered.
+        """Subscribe to another topic. Messages that are sent to it after this returns will be delivered.
 
-        Of what is there already, the consumer's `start` decides. All members of the group have to do the same. Raises
-        `BadRequest` when the topic is read with another filter: unsubscribe first.
+        The consumer's `start` option determines whether existing messages are delivered too. All members of the group
+        must subscribe to the same topics.
+
+        Raises:
+            BadRequest: if the topic is already subscribed with a different filter. Unsubscribe first.
         """
         check_topic(topic)
         known = self._assignment.topics.get(topic)
         if known == filter:
             return
         if known is not None:
-            raise BadRequest(f"{topic} is read with another filter: {known}", advice="unsubscribe first")
+            raise BadRequest(
+                f"topic {topic} is already subscribed with a different filter: {known}", advice="unsubscribe first"
+            )
         await self._assignment.add(topic, filter)
         await self._resubscribed()
 
     async def unsubscribe(self, topic: str) -> None:
-        """Read a topic no more: its queues are committed and left. Its messages that wait for a retry still come."""
+        """Unsubscribe from a topic, and commit and release its queues. Its pending retries are still delivered.
+
+        Raises:
+            BadRequest: if the topic is not subscribed, or is subscribed through a pattern.
+        """
         if topic not in self._assignment.topics or topic == self._assignment.retry_topic:
-            raise BadRequest(f"{topic} is not subscribed to")
+            raise BadRequest(f"not subscribed to topic {topic}")
         if topic in self._matched:
-            raise BadRequest(f"{topic} is read because it matches a pattern", advice="pause its queues instead")
+            raise BadRequest(
+                f"cannot unsubscribe from topic {topic}, which is subscribed through a pattern",
+                advice="pause its queues instead",
+            )
         self._assignment.remove(topic)
         await self._resubscribed()
 
     async def _resubscribed(self) -> None:
-        """Brokers keep the newest subscription: the version has to grow."""
+        """Announce a changed subscription, with a higher version because brokers keep only the newest."""
         self._version = max(self._instance.clock.wall_ms(), self._version + 1)
         self._described = self._describe(self._version)
         await self._assignment.rejoin()
@@ -239,31 +264,34 @@ class PushConsumer:
         return describe(self._options, named, version, model=model)
 
     def pause(self, *queues: Queue) -> None:
-        """Stop reading these queues, or all that are held now; what was read ahead is still delivered."""
+        """Stop fetching from the given queues, or by default from all that are currently assigned.
+
+        Messages that were already prefetched are still delivered.
+        """
         self._delivery.pause(queues or self._assignment.readers)
 
     def resume(self, *queues: Queue) -> None:
-        """Undo `pause`, for these queues or for all."""
+        """Resume fetching from the given queues, or by default from all paused queues."""
         self._delivery.resume(queues)
 
     @property
     def assignment(self) -> frozenset[Queue]:
-        """The queues that this consumer reads now, the group's retry queues included."""
+        """The queues that are currently assigned to this consumer, including the group's retry queues."""
         return frozenset(self._assignment.readers)
 
     def positions(self) -> Mapping[Queue, int]:
-        """Per assigned queue: everything below this offset is finished."""
+        """Return, for each assigned queue, the offset below which all messages are finished."""
         return self._assignment.consumed()
 
     async def commit(self) -> None:
-        """Commit now what is finished, instead of within five seconds."""
+        """Commit the offsets now, instead of at the next automatic commit within five seconds."""
         await self._assignment.commit()
 
     def changes(self) -> AsyncIterator[Rebalance]:
-        """Each change of the assignment from now on; ends when the consumer's block is left."""
+        """Iterate over future changes of the assignment. Iteration ends when the consumer stops."""
         return self._changes.listen()
 
-    # For the instance
+    # Called by the instance
 
     def _heartbeat_data(self) -> ConsumerData:
         return self._described
@@ -275,43 +303,44 @@ class PushConsumer:
         if topic in self._assignment.topics:
             self._assignment.rebalance_soon()
 
-    # For operators, through a broker
+    # Admin requests, relayed by a broker
 
     def _reset(self, offsets: Mapping[Queue, int]) -> None:
-        """Go on from these offsets in the queues that are held; what was read before is forgotten."""
+        """Seek the assigned queues to these offsets, and discard their prefetched messages."""
         self._assignment.reset(offsets)
 
     def _consume(self, message: Received) -> bool:
-        """Hand a message to whoever iterates, ahead of all others."""
+        """Deliver a message ahead of all others."""
         return self._delivery.offered.offer_first(message)
 
     def _running_info(self) -> ConsumerRunningInfo:
-        """What `mqadmin consumerStatus` shows."""
+        """Return the report that `mqadmin consumerStatus` shows."""
         return self._running.info(self._described.subscriptionDataSet, self._since_ms)
 
     def _changed(self, change: Rebalance) -> None:
         self._delivery.rebalanced(change.lost)
         self._changes.notify(change)
 
-    # The end
+    # Shutdown
 
     def stop(self) -> None:
-        """No new messages from here on; iterations end."""
+        """Stop delivering messages, which ends `run` and all iteration."""
         self._delivery.stop()
         self._changes.end()
 
 
 @asynccontextmanager
 async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncIterator[PushConsumer]:
-    """A member of a consumer group for the length of the block.
+    """Open a push consumer for the duration of the block.
 
-    On entry: queues assigned, so that what is sent from now on is delivered. On the way out: no new messages, handlers
-    get five seconds to end, what is finished is committed, the group is left.
+    Entering waits for the first assignment, so that messages sent afterwards are delivered. Exiting stops delivery,
+    gives handlers five seconds to finish, commits the offsets and leaves the group.
     """
     if not options.broadcast and instance.feature(Questions).of(options.group):
         log.warning(
-            "this client subscribes twice in one group, and counts as one member, so each consumer may get the other's"
-            " messages: subscribe once with all topics and use run(concurrency=...), or give each a group of its own",
+            "this client subscribes twice in the same consumer group but counts as one member, so each consumer "
+            "may receive the other's messages: subscribe once with all topics and use run(concurrency=...), or "
+            "use a separate group for each",
             extra={"group": options.group},
         )
     async with open_background() as tasks:

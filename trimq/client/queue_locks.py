@@ -1,7 +1,7 @@
 """Queue locks, which give an ordered consumer exclusive access to its queues.
 
 A broker grants a lock for 60 s. The holder renews it every 20 s and stops trusting it 30 s after the last successful
-renewal, so a holder that cannot reach the broker stops before another one can start. The numbers are RocketMQ's.
+renewal, so a holder that cannot reach the broker stops before another one can start. These are RocketMQ's values.
 """
 
 from __future__ import annotations
@@ -34,16 +34,19 @@ class QueueLocks:
         self._api = api
         self._group = consumer_group
         self._held: dict[Queue, float] = {}
-        """Queue to the loop's time of the last success."""
+        """The time of each lock's last successful request, on the event loop's clock."""
 
     async def take(self, queues: Collection[Queue]) -> tuple[Queue, ...]:
-        """Lock queues; returns those that we hold now. Those of a group that cannot be asked stay as they were."""
+        """Acquire or renew locks, and return the queues that are now locked.
+
+        Locks in an unreachable replica group keep their previous state.
+        """
         for group, some in self._api.by_owner(queues).items():
             try:
                 with anyio.fail_after(LOCK_CALL_S):
                     locked = await self._api.lock(self._group, group, some)
             except (TrimqError, TimeoutError) as error:
-                log.info("queues not locked", extra={"group": group, "error": error})
+                log.info("cannot lock queues", extra={"group": group, "error": error})
                 continue
             now = anyio.current_time()
             for queue in some:
@@ -55,28 +58,28 @@ class QueueLocks:
 
     @property
     def held(self) -> tuple[Queue, ...]:
-        """Every queue whose lock is ours, as far as we know."""
+        """The queues that this consumer has locked, including locks that may have expired."""
         return tuple(sorted(self._held))
 
     def forget(self, queue: Queue) -> None:
-        """Neither renew this lock nor give it back: it ends by itself."""
+        """Stop tracking a lock without releasing it, so that it expires on the broker."""
         self._held.pop(queue, None)
 
     def trusted(self, queue: Queue) -> bool:
-        """Whether the lock is surely still ours."""
+        """Return whether the lock is certainly still held."""
         since = self._held.get(queue)
         return since is not None and anyio.current_time() - since < LOCK_TRUST_S
 
     def is_fresh(self, queue: Queue) -> bool:
-        """Whether the last renewal went well."""
+        """Return whether the lock was renewed within the last renewal interval."""
         since = self._held.get(queue)
         return since is not None and anyio.current_time() - since < LOCK_RENEW_S
 
     async def give_back(self, queues: Iterable[Queue]) -> None:
-        """Unlock; a lock that cannot be given back now runs out by itself."""
+        """Release locks. A lock that cannot be released now expires on the broker."""
         held = [queue for queue in queues if self._held.pop(queue, None) is not None]
         for group, some in self._api.by_owner(held).items():
             try:
                 await self._api.unlock(self._group, group, some)
             except TrimqError as error:
-                log.info("queues not unlocked", extra={"group": group, "error": error})
+                log.info("cannot unlock queues", extra={"group": group, "error": error})

@@ -1,17 +1,18 @@
-"""Reads one queue, again and again: long polls, flow control, offset corrections, other replicas.
+"""The reader of one queue: long polling, flow control, offset corrections and failover.
 
-One task per assigned queue. It reads ahead only as far as its consumer allows (`Sink.room`), so a slow handler holds
-back the reads and memory stays bounded. Held pulls return at once when a message comes; there is no polling interval.
+There is one task per assigned queue. It prefetches only as far as its consumer allows (`Sink.capacity`), so a slow
+handler applies backpressure and memory stays bounded. A long poll returns as soon as a message arrives.
 
-Reads go to the leader first, because it alone can hold a pull at the end of a queue and answer "nothing". When it
-does not answer, any other replica serves what is committed; that is how reading goes on through a failover. Each answer
-says whom to ask next (`suggestWhichBrokerId`): a slave for what is old, the slave itself while there is no master.
+Pulls go to the leader first, because only the leader can hold a pull at the end of a queue and report that there is
+nothing new. If it does not respond, any other replica serves committed messages, so reading continues through a
+failover. Each response suggests the broker for the next pull (`suggestWhichBrokerId`): a slave for old messages, or the
+same slave while there is no master.
 
-`ProcessQueue` knows which offsets were handed out and are not finished. Messages of a queue are finished in any order
-(handlers run side by side), but only one number is committed per queue, and everything below it counts as consumed. So
-the commit offset is the *smallest unfinished* offset; nothing that is still in a handler can be skipped by a crash.
-This is Java's ProcessQueue without its clock and locks: a plain object that decides, owned by one event loop. Amortised
-cost is a few dictionary operations per message, whatever the order of finishing.
+`ProcessQueue` tracks the offsets that were fetched but are not finished. Concurrent handlers finish messages in any
+order, but each queue has a single committed offset, below which everything counts as consumed. The commit offset is
+therefore the *smallest unfinished* offset, so a crash cannot skip a message that is still in a handler. It corresponds
+to Java's ProcessQueue, without the clock and locks. Its amortised cost is a few set operations per message, in any
+order of finishing.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ __all__ = ["HOLD_S", "ProcessQueue", "QueueLease", "Reader", "Sink"]
 
 
 class ProcessQueue:
-    """The unfinished offsets of one queue, and how much memory they hold."""
+    """The unfinished offsets of one queue, and the memory that their messages use."""
 
     __slots__ = ("_done", "_end", "_order", "bytes_held", "dropped")
 
@@ -48,38 +49,38 @@ class ProcessQueue:
         self._done: set[int] = set()
         self._end = next_offset
         self.bytes_held = 0
-        """Bytes of the bodies that are handed out."""
+        """The total size of the unfinished messages' bodies."""
         self.dropped = False
-        """True once the queue went to someone else: nothing of it may be committed any more."""
+        """True once the queue was released or seeked. Nothing from this object may be committed after that."""
 
     def __len__(self) -> int:
-        """Messages handed out and not finished."""
+        """Return the number of unfinished messages."""
         return len(self._order) - len(self._done)
 
     @property
     def commit_offset(self) -> int:
-        """All offsets below this one are finished (or were filtered out)."""
+        """The offset below which all messages are finished or were filtered out."""
         return self._order[0] if self._order else self._end
 
     @property
     def next_offset(self) -> int:
-        """Where the next read begins."""
+        """The offset at which the next read starts."""
         return self._end
 
     @property
     def span(self) -> int:
-        """Offsets from the first to the last message in hand; 0 when there is none or one."""
+        """The distance from the oldest unfinished offset to the newest fetched one, or 0 if all are finished."""
         return self._order[-1] - self._order[0] if self._order else 0
 
     def is_finished(self, offset: int) -> bool:
-        """Is this message done with?"""
+        """Return whether the message at this offset is finished."""
         order = self._order
         return not order or offset < order[0] or offset in self._done
 
     def add(self, offsets: Iterable[int], next_offset: int, size: int) -> None:
-        """Take in messages that were read, ascending, and the offset to read from next.
+        """Add the ascending offsets of fetched messages, and set the next offset to read.
 
-        `next_offset` may lie beyond the last message: what the filter dropped needs no acknowledgement.
+        `next_offset` may be well past the last message, because filtered messages need no acknowledgement.
         """
         self._order.extend(offsets)
         assert next_offset >= self._end, "a queue is read forwards"
@@ -87,9 +88,9 @@ class ProcessQueue:
         self.bytes_held += size
 
     def finish(self, offset: int, size: int) -> bool:
-        """This message is done with. Returns whether the commit offset moved.
+        """Mark a message as finished, and return whether the commit offset advanced.
 
-        Finishing twice changes nothing. (A seek makes a new ProcessQueue, so a late finish of the old one is harmless.)
+        This is idempotent. A seek creates a new `ProcessQueue`, so a late call on the old one is harmless.
         """
         order, done = self._order, self._done
         if not order or offset < order[0] or offset in done:
@@ -107,30 +108,30 @@ class ProcessQueue:
 log = library_log(__name__)
 
 HOLD_S = 15.0
-"""How long a broker may hold a pull while nothing is new; RocketMQ's push consumer asks for the same."""
+"""The long polling timeout of a pull, the same as in RocketMQ's push consumer."""
 
 PULL_COUNT_MAX = 256
-"""Messages asked for at once. Apache's brokers give at most 32, whatever is asked."""
+"""The maximum number of messages per pull. RocketMQ's brokers return at most 32 regardless."""
 
 QUIET_S = 0.05
-"""A broker that says "nothing" at once instead of holding the pull is asked again after this; else we would spin."""
+"""The pause after a broker returns an empty response without holding the pull, which prevents a busy loop."""
 
 
 class Sink(Protocol):
-    """The consumer that a reader works for."""
+    """The consumer to which a reader passes its messages."""
 
     def has_capacity(self, reader: Reader) -> bool:
-        """Whether it is worth reading more now. When that changes to yes, `reader.nudge` is called."""
+        """Return whether it is worth reading more now. The sink calls `reader.nudge` when this becomes true."""
         ...
 
     def capacity(self, reader: Reader) -> int:
-        """How many messages may be read now."""
+        """Return how many messages may be read now."""
         ...
 
     def arrived(self, holding: QueueLease, messages: list[Received]) -> None: ...
 
     def forgot(self, holding: QueueLease) -> None:
-        """What this holding still has in hand is nobody's business any more."""
+        """Stop accounting for the unfinished messages of a lease that was dropped."""
         ...
 
     def entered(self, message: Received) -> None: ...
@@ -150,17 +151,17 @@ class Sink(Protocol):
     async def suspend(self, holding: QueueLease, message: Received, after: timedelta) -> None: ...
 
     async def settle(self, holding: QueueLease) -> None:
-        """Hand out nothing more of this; return when nothing of it is in a handler."""
+        """Stop delivering a lease's messages, and wait until none of them is in a handler."""
         ...
 
     def is_settled(self, holding: QueueLease) -> bool: ...
 
 
 class QueueLease:
-    """The home of what was read from one queue in one go, from an assignment or a seek to the next one.
+    """The owner of the messages read from one queue, from an assignment or seek until the next one.
 
-    A message knows its holding, so an acknowledgement that comes after the queue was lost, or set back, changes
-    nothing.
+    Each message refers to its lease, so an acknowledgement that arrives after the queue was released or seeked has no
+    effect.
     """
 
     __slots__ = ("leaving", "process", "reader", "sink", "successors", "waits")
@@ -170,11 +171,11 @@ class QueueLease:
         self.reader = reader
         self.process = ProcessQueue(offset)
         self.successors: deque[Received] | None = None
-        """For ordered consumption: what waits behind the message that is offered or in process."""
+        """For an ordered consumer, the messages that wait for the current one to finish."""
         self.waits = False
-        """For ordered consumption: nothing of it was offered yet, since something from before a seek is in process."""
+        """For an ordered consumer, True while delivery waits for a message from before a seek to finish."""
         self.leaving = False
-        """Nothing more of it is handed out: its queue goes to somebody else."""
+        """True once delivery has stopped because the queue is being released."""
 
     @property
     def consumer_group(self) -> str:
@@ -195,7 +196,7 @@ class QueueLease:
         return not self.process.dropped
 
     async def extend(self, message: Received, by: timedelta) -> None:
-        """It stays ours as long as the queue does."""
+        """Do nothing: the consumer holds the message for as long as it holds the queue."""
 
     async def suspend(self, message: Received, after: timedelta) -> None:
         if not self.process.dropped:
@@ -214,7 +215,7 @@ class QueueLease:
 
 
 class Reader:
-    """One queue's reading end. `run` is its task."""
+    """The reader of one queue. `run` is its task."""
 
     def __init__(
         self,
@@ -230,11 +231,11 @@ class Reader:
     ) -> None:
         self.queue = queue
         self.uid = uid
-        """The identity of the queue that our offsets belong to. None: not requested yet; 0: the broker does not say."""
+        """The uid of the queue that the offsets refer to. None if not requested yet, or 0 if the broker has none."""
         self._moved = moved
-        """Called when the broker sends us to another place: what it has committed for us is not known any more."""
+        """Called when the broker redirects the reader to another offset, which invalidates the cached commit."""
         self.holding = QueueLease(sink, self, offset)
-        """What was handed on and is not finished; replaced by a new one after a seek."""
+        """The lease of the unfinished messages. A seek replaces it."""
         self.scope = anyio.CancelScope()
         self._instance = instance
         self._api = api
@@ -242,19 +243,19 @@ class Reader:
         self._wanted = wanted
         self._sink = sink
         self.last_pull_ms = 0
-        """When the newest pull was answered, wall clock."""
+        """The wall clock time of the latest pull response."""
         self.last_pull_s = 0.0
-        """How long it took."""
+        """The duration of the latest pull."""
         self._replica = 0
-        """Index into the group's addresses; 0 is the leader."""
+        """The index of the replica to read from, where 0 is the leader."""
         self._suggested = LEADER_ID
-        """The broker id that the last answer named."""
+        """The broker id that the last response suggested."""
         self._reading: anyio.CancelScope | None = None
         self._waiting: anyio.Event | None = None
         self._moved_by: str | None = None
-        """The replica that corrected our offset. It gets the next pull: a leader repeats a reset until it sees one."""
+        """The replica that corrected the offset. It gets the next pull, since a leader repeats a reset until then."""
         self._recreated = False
-        """The topic was recreated, and no route has listed this queue since."""
+        """True if the topic was recreated, and no route has listed this queue since."""
 
     @property
     def process(self) -> ProcessQueue:
@@ -266,14 +267,14 @@ class Reader:
         return self.process.next_offset
 
     def seek(self, offset: int) -> None:
-        """Go on from another offset; messages read before are forgotten."""
+        """Continue from another offset, and discard the messages that were already fetched."""
         self._begin_at(offset)
         self.uid = None
         self.interrupt()
         self.nudge()
 
     def interrupt(self) -> None:
-        """Give up the read that is under way: its queue is paused."""
+        """Cancel the pull in flight, after a pause or a seek."""
         if self._reading is not None:
             self._reading.cancel()
 
@@ -282,7 +283,7 @@ class Reader:
         self.holding = QueueLease(self._sink, self, offset)
 
     def drop(self) -> None:
-        """The queue is not ours any more."""
+        """Stop reading, because the queue was released."""
         self._forget()
         self.scope.cancel()
 
@@ -292,11 +293,11 @@ class Reader:
 
     @property
     def waiting(self) -> bool:
-        """It reads nothing because there is no room."""
+        """True while the reader is waiting for capacity."""
         return self._waiting is not None
 
     def nudge(self) -> None:
-        """There may be room again."""
+        """Wake the reader to check for capacity again."""
         if self._waiting is not None:
             self._waiting.set()
 
@@ -320,7 +321,7 @@ class Reader:
                     await anyio.sleep(backoff.next_s())
                     await self._instance.routes.find_leader(self.queue.group, self.queue.topic)
                 except TrimqError as error:
-                    log.log(refusals.level(error), "pull refused", extra={"queue": str(self.queue), "error": error})
+                    log.log(refusals.level(error), "pull rejected", extra={"queue": str(self.queue), "error": error})
                     self._replica = 0
                     self._suggested = LEADER_ID
                     await anyio.sleep(backoff.next_s())
@@ -332,9 +333,10 @@ class Reader:
             self._waiting = None
 
     async def _confirm_queue(self) -> None:
-        """A recreated topic may name its queues differently, and a broker serves them under the old names too.
+        """Raise `NoRoute` unless the recreated topic's route still lists this queue.
 
-        Reading on would repeat what the reader of the new name gets. Raises `NoRoute`.
+        A recreated topic may name its queues differently, while a broker also serves them under the old names.
+        Continuing would duplicate the messages that the reader of the new name gets.
         """
         if not await self._instance.routes.lists(self.queue):
             raise NoRoute(f"the recreated topic has no queue {self.queue}")
@@ -347,7 +349,7 @@ class Reader:
         offset = self.position
         began = anyio.current_time()
         count = max(1, min(self._sink.capacity(self), PULL_COUNT_MAX))
-        # The first pull is not held, so that the identity is known before the topic can be deleted under a long poll.
+        # The first pull is not a long poll, so that the uid is known before the topic can be deleted during one.
         hold_s = 0 if self.uid is None else HOLD_S
         address, self._moved_by = self._moved_by or self._address(), None
         pulled = await self._api.pull(
@@ -377,9 +379,9 @@ class Reader:
             self._recreated = bool(self.uid) and pulled.uid not in (0, self.uid)
             self.uid = pulled.uid or self.uid or 0
             log.warning(
-                "the topic was recreated: reading the new one"
+                "the topic was recreated, reading the new one"
                 if self._recreated
-                else "offset is outside the queue, corrected by the broker",
+                else "offset is out of range and was corrected by the broker",
                 extra={"queue": str(self.queue), "offset": offset, "corrected": pulled.next_offset},
             )
             self._begin_at(pulled.next_offset)
@@ -402,5 +404,5 @@ class Reader:
             return suggested
         addresses = view.targets(replicas=True)
         if not addresses:
-            raise Disconnected(f"no address of {self.queue.group} is known")
+            raise Disconnected(f"no address is known for replica group {self.queue.group}")
         return addresses[self._replica % len(addresses)]

@@ -1,4 +1,4 @@
-"""Decides which failure of a request that is being retried deserves a warning."""
+"""Log levels for the failures of a request that is being retried."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from trimq.errors import BrokerError, Denied, TrimqError
 __all__ = ["Refusals"]
 
 STUCK_AFTER = 8
-"""Errors of the broker in a row that are worth a warning."""
+"""The number of consecutive broker errors after which a warning is logged."""
 
 
 class Refusals:
-    """A run of failures. It warns once of a denial, which a retry rarely cures, and once of errors that persist."""
+    """A run of consecutive failures. It warns once about a denial, and once about broker errors that persist."""
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
-        """The request succeeded."""
+        """Reset the counts after a success."""
         self._errors = self._denials = 0
 
     def level(self, error: TrimqError) -> int:

@@ -1,16 +1,15 @@
-"""Request and reply over topics: a message that somebody answers.
+"""Request and reply over topics.
 
-    reply = await mq.request("quotes", b"ACME")          # one client
-    await message.reply(b"12.5")                         # the other, in its handler
+    reply = await mq.request("quotes", b"ACME")          # the requester
+    await message.reply(b"12.5")                         # the responder, in its handler
 
-A request is an ordinary message with three properties: who asks (REPLY_TO_CLIENT, the client id), a number
-(CORRELATION_ID) and how long it waits (TTL, ms). Whoever consumes it sends the reply to the replica group that the
-request came from (324/325), and the broker hands it to the asking client on that client's own connection (326). Facts:
-RocketMQ's request-reply protocol, so that Java, Go and we answer each other.
+A request is an ordinary message with three properties: the requester's client id (REPLY_TO_CLIENT), a CORRELATION_ID,
+and its timeout in milliseconds (TTL). The consumer sends the reply to the replica group that the request came from
+(codes 324 and 325), and the broker pushes it to the requester on that client's own connection (326). This is RocketMQ's
+request-reply protocol, so it interoperates with the Java and Go clients.
 
-Through a failover: the request is stored as any message; while requests are open this client keeps a connection to
-every replica, so that whoever leads can reach it; a replier whose reply found nobody sends the same reply again until
-the request's time is over. A reply may come twice, and only the first counts.
+Requests survive a failover. While any is pending, the client stays connected to every replica, so that a new leader can
+reach it. A responder whose reply cannot be delivered retries it until its deadline. Duplicate replies are ignored.
 """
 
 from __future__ import annotations
@@ -40,30 +39,30 @@ __all__ = ["PendingReplies", "Reply", "send_reply"]
 log = logging.getLogger(__name__)
 
 REPLY_PRODUCER = "TRIMQ_REPLY"
-"""The producer group that replies are sent under."""
+"""The producer group under which replies are sent."""
 COMPRESS_OVER = 4096
 ONE_TRY_S = 0.1
-"""With less time left than this a reply that found nobody is not sent again."""
+"""An undelivered reply is not retried with less time than this left."""
 REACHABLE_S = 0.25
-"""While requests are open, lost connections to brokers are noticed so often."""
+"""The interval between checks for lost broker connections while requests are pending."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reply(BodyReader):
-    """The answer to a request."""
+    """The reply to a `Client.request`."""
 
     body: bytes
     properties: Mapping[str, str]
-    """The replier's own."""
+    """The application-defined properties that the responder set."""
     tag: str | None
     id: str
-    """Unique id of the reply message."""
+    """The unique id of the reply message."""
     replier: str
-    """`ip:port` of who answered, as the broker saw it."""
+    """The responder's `ip:port`, as seen by the broker."""
 
     @property
     def content_type(self) -> str | None:
-        """The body's media type, if the sender gave one; `application/json` for an object."""
+        """The body's media type, or None if the sender set none. Objects are sent as `application/json`."""
         return self.properties.get(CONTENT_TYPE)
 
 
@@ -74,7 +73,7 @@ class _Open:
 
 
 class PendingReplies:
-    """The requests of one client that wait for their reply."""
+    """The requests of one client that are waiting for a reply."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
@@ -84,7 +83,7 @@ class PendingReplies:
         instance.serve(RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT, self._pushed)
 
     async def request(self, send: Callable[[Message], Awaitable[Receipt]], message: Message) -> Reply:
-        """Send a request and wait for its reply: see `Client.request`."""
+        """Send a request and wait for its reply. See `Client.request`."""
         deadline, _ = bounded_deadline(self._instance.default_timeout)
         left_ms = max(1, round((deadline - anyio.current_time()) * 1000))
         number = f"{self._instance.rng.getrandbits(128):032x}"
@@ -104,11 +103,13 @@ class PendingReplies:
         finally:
             del self._open[number]
         if waiting.reply is None:
-            raise NoReply(f"nobody answered the request {message.id} to {message.topic} in time", id=message.id)
+            raise NoReply(
+                f"timed out waiting for a reply to request {message.id} on topic {message.topic}", id=message.id
+            )
         return waiting.reply
 
     async def _be_reachable(self, topic: str) -> None:
-        """Have every broker that a reply can come through know this client before the first request is sent."""
+        """Before a topic's first request, register this client with every broker that could relay the reply."""
         if not self._keeping:
             self._keeping = True
             self._instance.tasks.start_soon(self._keep_reachable)
@@ -123,7 +124,7 @@ class PendingReplies:
             self._reachable_for.add(topic)
 
     async def _keep_reachable(self) -> None:
-        """While requests are open, a lost connection is made anew at once: a reply may come over any of them."""
+        """Reopen lost connections promptly while requests are pending, since a reply can arrive on any of them."""
         while True:
             await anyio.sleep(REACHABLE_S)
             if self._open:
@@ -133,7 +134,7 @@ class PendingReplies:
                     self._instance.tasks.start_soon(_connect, links, addr)
 
     def _pushed(self, addr: str, command: Command) -> Command:
-        """A broker hands over a reply. One that nobody waits for (any more) was taken, too."""
+        """Handle a reply that a broker pushes. A reply that is no longer awaited is acknowledged too."""
         try:
             header = PushReplyHeader.from_ext(command.ext)
             found = properties.parse(header.properties)
@@ -142,7 +143,7 @@ class PendingReplies:
             return Command(code=ResponseCode.SYSTEM_ERROR, opaque=command.opaque, flag=FLAG_RESPONSE, remark=str(error))
         waiting = self._open.get(found.get(properties.CORRELATION_ID, ""))
         if waiting is None:
-            log.debug("a reply came that nobody waits for", extra={"addr": addr})
+            log.debug("received a reply to a request that is not pending", extra={"addr": addr})
         elif waiting.reply is None:
             own = {name: value for name, value in found.items() if name not in properties.RESERVED}
             tag, uniq = found.get(properties.TAGS), found.get(properties.UNIQ_KEY, "")
@@ -155,15 +156,15 @@ async def _connect(links: Links, addr: str) -> None:
     try:
         await links.get(addr)
     except Disconnected as error:
-        log.debug("broker not reached", extra={"addr": addr, "error": error})
+        log.debug("cannot connect to broker", extra={"addr": addr, "error": error})
 
 
 async def send_reply(
     instance: Instance, request: Received, body: bytes, *, tag: str | None, own: Mapping[str, str]
 ) -> None:
-    """Answer a request: see `Received.reply`."""
+    """Reply to a request. See `Received.reply`."""
     if not request.wants_reply:
-        raise BadRequest("nobody waits for a reply to this message", advice="look at its `wants_reply` first")
+        raise BadRequest("cannot reply: the message is not a request", advice="check its `wants_reply` first")
     found = request.all_properties
     cluster = found.get(properties.CLUSTER) or await _cluster_of(instance, request)
     message = Message(topic=reply_topic(cluster), body=body, tag=tag, properties=own)
@@ -187,7 +188,7 @@ _COPIED = (properties.CORRELATION_ID, properties.REPLY_TO_CLIENT, properties.TTL
 
 
 async def _deliver(instance: Instance, group: str, header: SendHeader, body: bytes) -> None:
-    """Until the asking client has it; it may be between two connections. Raises the last refusal at the deadline."""
+    """Retry a reply until the requester, which may be reconnecting, has it. Raise the last error at the deadline."""
     deadline = deadline_for(instance.default_timeout)
     backoff = Backoff(instance.rng, first_s=0.05, most_s=0.5)
     while True:
@@ -196,7 +197,7 @@ async def _deliver(instance: Instance, group: str, header: SendHeader, body: byt
         if response.code == ResponseCode.SUCCESS:
             return
         refused = BrokerError(
-            response.code, response.remark, advice="the client that asked is gone, or does not listen"
+            response.code, response.remark, advice="the requesting client has disconnected or is not responding"
         )
         pause = backoff.next_s()
         if response.code != ResponseCode.SYSTEM_ERROR or anyio.current_time() + pause >= deadline - ONE_TRY_S:
@@ -208,5 +209,5 @@ async def _cluster_of(instance: Instance, request: Received) -> str:
     route = await instance.routes.route(request.queue.topic)
     group = route.group(instance.routes.owner(request.queue))
     if group is None:
-        raise TrimqError(f"the cluster of {request.queue.group} is not known")
+        raise TrimqError(f"cannot determine the cluster of replica group {request.queue.group}")
     return group.cluster

@@ -1,9 +1,9 @@
-"""The requests of a client to a replica group, typed: one function per request code, one error per kind of refusal.
+"""Typed wrappers for a client's requests to a replica group, with one method per request code.
 
-All of them go to the group's leader through `Instance.call` (which finds it, waits for it and repeats), except two. A
-pull may be served by any replica. A pop is one attempt at one replica, since an answer that got lost has taken its
-messages with it until their time is up. Source of codes, fields and answers: RocketMQ's remoting protocol, as
-`docs/protocol.md` lists it.
+Most requests go to the leader through `Instance.call`, which finds it and retries. Pulls and pops are the exceptions.
+Any replica can serve a pull. A pop is a single attempt at one replica, because the messages of a lost response stay
+invisible until their lease expires. The codes and fields are those of RocketMQ's remoting protocol; see
+`docs/protocol.md`.
 """
 
 from __future__ import annotations
@@ -66,35 +66,35 @@ __all__ = ["ANONYMOUS", "BrokerApi", "GroupPosition", "PopApi", "Popped", "Pulle
 log = library_log(__name__)
 
 SPELLING_CHECKS_MAX = 10
-"""Each compares one name with all topics of the cluster."""
+"""The limit on missing topics checked for misspellings. Each check compares a name with every topic in the cluster."""
 
 ANONYMOUS = "TRIMQ_PULL"
-"""The consumer group named in pulls of whoever reads without one; it never commits."""
+"""The consumer group named in the pulls of a consumer that has none. It never commits."""
 
 HOLD_MARGIN_S = 5.0
-"""How much longer than its hold time a pull or a pop may take before its connection counts as dead."""
+"""The time that a pull or pop may take beyond its long polling timeout, before it counts as failed."""
 
 TIMERS_PAGE = 500
-"""Waiting messages listed by one request."""
+"""The number of delayed messages listed per request."""
 
 PROVISIONAL_PAUSE_S = 0.1
-"""Between two questions for an offset while a group has no leader."""
+"""The pause between offset queries while a replica group has no leader."""
 _NOTHING = frozenset({ResponseCode.POLLING_TIMEOUT, ResponseCode.POLLING_FULL, ResponseCode.PULL_NOT_FOUND})
 
 
 class GroupPosition(NamedTuple):
-    """Where a consumer group stands in a queue."""
+    """A consumer group's position in a queue."""
 
     offset: int | None
     provisional: bool
-    """Said by a replica without a leader: good enough to go on reading from, but a later answer may be lower."""
+    """True if it came from a replica without a leader. It is safe to read from, but a later result may be lower."""
     start: int | None = None
-    """Without an offset: where the group's subscription starts, if the broker knows."""
+    """If there is no offset, the offset at which the group's subscription starts, if the broker reports it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Pulled:
-    """The answer to a pull."""
+    """The response to a pull."""
 
     code: int
     """SUCCESS, PULL_NOT_FOUND, PULL_RETRY_IMMEDIATELY or PULL_OFFSET_MOVED."""
@@ -103,13 +103,13 @@ class Pulled:
     end_offset: int
     body: bytes
     suggested_id: int
-    """The broker id to ask next time."""
+    """The id of the broker to pull from next."""
     uid: int = 0
-    """The queue's identity, which changes when its topic is recreated; 0: not requested, or the broker does not say."""
+    """The queue's unique id, which changes when its topic is recreated. 0 if it was not requested or not reported."""
 
 
 class BrokerApi:
-    """Requests on behalf of one client."""
+    """The broker requests of one client."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
@@ -124,9 +124,9 @@ class BrokerApi:
     # Offsets
 
     async def committed(self, consumer_group: str, queue: Queue) -> int | None:
-        """The consumer group's offset of a queue, None when it has none yet: never lower than an answer before.
+        """Return a consumer group's committed offset, or None if it has none. It is never older than an earlier result.
 
-        Waits for a leader. Raises `Disconnected` if none answers within the deadline.
+        Waits for a leader, and raises `Disconnected` if none responds before the deadline.
         """
         deadline = deadline_for(self._instance.default_timeout)
         while True:
@@ -134,16 +134,16 @@ class BrokerApi:
             if not found.provisional:
                 return found.offset
             if anyio.current_time() + PROVISIONAL_PAUSE_S >= deadline:
-                raise Disconnected(f"{queue.group} has no leader: its offsets are provisional")
+                raise Disconnected(f"replica group {queue.group} has no leader, so its offsets are provisional")
             await anyio.sleep(PROVISIONAL_PAUSE_S)
 
     async def stands(self, consumer_group: str, queue: Queue, *, deadline: float | None = None) -> GroupPosition:
-        """The consumer group's offset of a queue, by whoever can say it now."""
+        """Return a consumer group's position in a queue, which is provisional if there is no leader."""
         header = QueryOffsetHeader(
             consumer_group=consumer_group,
             topic=queue.topic,
             queue_id=queue.id,
-            set_zero_if_not_found=False,  # else a young queue is answered 0, which nobody has committed
+            set_zero_if_not_found=False,  # otherwise a young queue reports 0, which was never committed
             bname=queue.group,
         )
         command = Command(code=RequestCode.QUERY_CONSUMER_OFFSET, ext=header.to_ext())
@@ -162,9 +162,10 @@ class BrokerApi:
     async def commit(
         self, consumer_group: str, queue: Queue, offset: int, *, set_back: bool = False, uid: int | None = None
     ) -> None:
-        """Set the consumer group's offset; returns when it is durable. `set_back`: also to a lower value (a seek).
+        """Commit a consumer group's offset, and wait until it is durable.
 
-        `uid`: the identity of the queue that the offset belongs to, if known.
+        `set_back` allows a lower offset than the current one, for a seek. `uid` is that of the queue that the offset
+        refers to, if known.
         """
         await self._request(
             await self._owner(queue),
@@ -173,26 +174,26 @@ class BrokerApi:
         )
 
     async def end_offset(self, queue: Queue) -> int:
-        """One past the newest message."""
+        """Return the offset after the newest message."""
         header = GetMaxOffsetHeader(topic=queue.topic, queue_id=queue.id, bname=queue.group)
         response = await self._request(await self._owner(queue), RequestCode.GET_MAX_OFFSET, header.to_ext())
         return OffsetResponse.from_ext(response.ext).offset
 
     async def first_offset(self, queue: Queue) -> int:
-        """The oldest message still kept."""
+        """Return the offset of the oldest retained message."""
         header = GetMinOffsetHeader(topic=queue.topic, queue_id=queue.id, bname=queue.group)
         response = await self._request(await self._owner(queue), RequestCode.GET_MIN_OFFSET, header.to_ext())
         return OffsetResponse.from_ext(response.ext).offset
 
     async def offset_at(self, queue: Queue, when_ms: int) -> int:
-        """The first message stored at or after a time; the end when there is none."""
+        """Return the offset of the first message stored at or after a time, or the end offset if there is none."""
         header = SearchOffsetHeader(topic=queue.topic, queue_id=queue.id, timestamp=when_ms, bname=queue.group)
         response = await self._request(
             await self._owner(queue), RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, header.to_ext()
         )
         offset = OffsetResponse.from_ext(response.ext).offset
         if response.version < VERSION_5 and await self._stored_before(queue, offset, when_ms):
-            return offset + 1  # Apache's brokers before 5.0 give the message nearest to the time
+            return offset + 1  # RocketMQ before 5.0 returns the message nearest to the time
         return offset
 
     async def _stored_before(self, queue: Queue, offset: int, when_ms: int) -> bool:
@@ -214,7 +215,7 @@ class BrokerApi:
         return response.code == ResponseCode.SUCCESS and unpack_records(response.body)[0].store_ms < when_ms
 
     async def offset_of(self, queue: Queue, position: Position) -> int:
-        """The offset that a position (an offset, an end of the queue, a time) means now."""
+        """Resolve a position (an offset, a `Start` or a time) to an offset."""
         if isinstance(position, datetime):
             return await self.offset_at(queue, to_ms(position))
         if position is Start.FIRST:
@@ -224,15 +225,16 @@ class BrokerApi:
         if position >= 0:
             return position
         raise BadRequest(
-            f"{position!r} is no position in a queue", advice="give an offset from 0, a Start, or a datetime"
+            f"{position!r} is not a valid position in a queue",
+            advice="pass a non-negative offset, a Start or a datetime",
         )
 
-    # Topics that nobody has yet: subscribing creates them as a send does, so that the first message is not missed
+    # Missing topics. Subscribing creates them as a send does, so that the first message is not missed.
 
     async def find_topic(self, consumer_group: str, topic: str, wanted: Filter, *, create: bool = True) -> Route | None:
-        """Before a consumer group reads a topic: where it is, None when it was missing; it may be there from now on.
+        """Prepare a topic for a consumer group, creating it if allowed. Return its route, or None if it was missing.
 
-        Raises `NoRoute` when no name server answers, `BadRequest` for a filter that the brokers cannot evaluate.
+        Raises `NoRoute` if no name server responds, and `BadRequest` for a filter that the brokers cannot evaluate.
         """
         found = route = await self._instance.routes.refresh(topic)
         if route is None and create:
@@ -242,14 +244,13 @@ class BrokerApi:
         return found
 
     async def warn_of_misspelt(self, consumer_group: str, missing: Sequence[str]) -> None:
-        """Of the topics that did not exist when a consumer subscribed, report those that resemble another or are
-        still missing."""
+        """Warn about each `missing` topic that resembles an existing one, or that still does not exist."""
         if not missing:
             return
         try:
             existing = set(await self._instance.namesrv.topics())
         except TrimqError as error:
-            log.info("topics not listed", extra={"error": error})
+            log.info("cannot list topics", extra={"error": error})
             return
         others = sorted(existing.difference(missing))
         for topic in missing[:SPELLING_CHECKS_MAX]:
@@ -260,9 +261,10 @@ class BrokerApi:
                 log.warning("subscribed to %r, which does not exist: check the name, or create it", topic, extra=facts)
 
     async def create_missing(self, topic: str) -> Route | None:
-        """Have an unknown topic created where that is allowed, and wait until the name server knows it there.
+        """Create a missing topic where auto-creation is allowed, and wait until the name server lists it.
 
-        Returns where it would be created. Apache's brokers cannot be asked for it.
+        Returns the route that auto-creation would produce, or None if it is off. RocketMQ's brokers do not support this
+        request, and are skipped.
         """
         template = await self._instance.routes.refresh(DEFAULT_TOPIC)
         if template is None:
@@ -273,16 +275,16 @@ class BrokerApi:
             try:
                 await self.create_as_needed(topic, group.name, group.write_queues)
             except TrimqError as error:
-                log.info("topic not created", extra={"topic": topic, "group": group.name, "error": error})
+                log.info("cannot create topic", extra={"topic": topic, "group": group.name, "error": error})
             else:
                 created.add(group.name)
         if created:
-            # A route that was asked for meanwhile names only some of them.
+            # A route that was fetched meanwhile lists only some of the replica groups.
             await self._instance.routes.complete(topic, created)
         return route
 
     async def create_as_needed(self, topic: str, group: str, queues: int) -> None:
-        """Create an unknown topic by the rules of auto-creation. Does nothing at a broker that is not ours."""
+        """Create a missing topic by the rules of auto-creation. Does nothing on a RocketMQ broker."""
         view = self._instance.routes.group(group)
         for addr in view.targets(replicas=False):
             if not (await self._instance.links.get(addr)).is_trimq:
@@ -292,10 +294,10 @@ class BrokerApi:
         )
         await self._request(group, RequestCode.UPDATE_AND_CREATE_TOPIC, header.to_ext())
 
-    # Messages that wait for their time
+    # Delayed messages
 
     async def recall(self, group: str, topic: str, handle: str, producer_group: str) -> bool:
-        """Cancel one. True: it will not be delivered. False: it does not wait. Raises `Denied`, or as any refusal."""
+        """Cancel a delayed message. Return False if it is no longer pending. Raises `TrimqError`."""
         header = RecallHeader(producer_group=producer_group, topic=topic, recall_handle=handle, bname=group)
         response = await self._instance.call(group, Command(code=RequestCode.RECALL_MESSAGE, ext=header.to_ext()))
         if response.code == ResponseCode.ILLEGAL_OPERATION:
@@ -305,14 +307,14 @@ class BrokerApi:
         return True
 
     async def recall_by_id(self, groups: Sequence[str], topic: str, unique: str) -> bool:
-        """Cancel one of which only the id is known: each replica group is asked."""
+        """Cancel a delayed message by its id alone, trying each replica group."""
         for group in groups:
             if await self.recall(group, topic, make_handle(topic, group, 0, unique), ""):
                 return True
         return False
 
     async def timers(self, group: str, topic: str, limit: int, *, key: str = "") -> list[Timed]:
-        """The timers of one replica group: of one topic, or of all (""). With a `key`, those of any topic."""
+        """List a replica group's delayed messages, for one topic or for all (""). A `key` searches all topics."""
         found: list[Timed] = []
         after = ""
         while len(found) < limit:
@@ -343,32 +345,32 @@ class BrokerApi:
     # Consumer groups
 
     async def members(self, consumer_group: str, group: str) -> list[str]:
-        """The client ids of a consumer group, as replica group `group` knows them; empty when nobody is there."""
+        """Return the client ids of a consumer group's members, as registered in the replica group `group`."""
         header = ConsumerListHeader(consumer_group=consumer_group)
         command = Command(code=RequestCode.GET_CONSUMER_LIST_BY_GROUP, ext=header.to_ext())
         response = await self._instance.call(group, command)
         if response.code == ResponseCode.SYSTEM_ERROR:
-            return []  # how a broker says that the group has nobody
+            return []  # brokers report a group without members this way
         if response.code != ResponseCode.SUCCESS:
             raise refusal(response, group)
         return list(ConsumerIdList.from_json(response.body).consumerIdList)
 
     def by_owner(self, queues: Iterable[Queue]) -> dict[str, list[Queue]]:
-        """Queues by the replica group to ask about them."""
+        """Group queues by the replica group that owns them."""
         groups: dict[str, list[Queue]] = {}
         for queue in sorted(queues):
             groups.setdefault(self._instance.routes.owner(queue), []).append(queue)
         return groups
 
     async def lock(self, consumer_group: str, group: str, queues: Collection[Queue]) -> frozenset[Queue]:
-        """Lock queues of one replica group for ordered consumption; returns those that are ours now."""
+        """Lock queues of one replica group for ordered consumption, and return those that this client now holds."""
         body = lock_body(self._instance.client_id, consumer_group, queues)
         response = await self._request(group, RequestCode.LOCK_BATCH_MQ, {}, body)
         locked = LockResponse.from_json(response.body).lockOKMQSet
         return frozenset(Queue(mq.topic, mq.brokerName, mq.queueId) for mq in locked)
 
     async def unlock(self, consumer_group: str, group: str, queues: Collection[Queue]) -> None:
-        """Give locked queues back."""
+        """Unlock queues of one replica group."""
         await self._request(
             group, RequestCode.UNLOCK_BATCH_MQ, {}, lock_body(self._instance.client_id, consumer_group, queues)
         )
@@ -386,7 +388,11 @@ class BrokerApi:
         attempt: int,
         cause: Failure,
     ) -> None:
-        """Hand a message back for another delivery: `level` 0 by attempts, above 0 that delay level, below 0 never."""
+        """Send a failed message back to the broker.
+
+        `level` is the delay level of the retry. 0 applies the retry policy, and a negative value dead-letters the
+        message.
+        """
         group = await self._owner(queue)
         header = SendBackHeader(
             offset=position,
@@ -403,7 +409,7 @@ class BrokerApi:
         await self._request(group, RequestCode.CONSUMER_SEND_MSG_BACK, header.to_ext())
 
     async def check_filter(self, consumer_group: str, group: str, topic: str, wanted: Filter) -> None:
-        """Ask whether brokers can evaluate a filter. Raises the error of the refusal."""
+        """Raise `BadRequest` unless the replica group can evaluate the filter."""
         subscription = RawSubscription(topic=topic, subString=wanted.expression, expressionType=filter_kind(wanted))
         body = CheckClientRequest(
             clientId=self._instance.client_id, group=consumer_group, subscriptionData=subscription
@@ -430,10 +436,10 @@ class BrokerApi:
         commit: int | None = None,
         uid: int | None = None,
     ) -> Pulled:
-        """Read from one replica, held there up to `hold_s` while nothing is new.
+        """Pull from one replica, which waits up to `hold_s` if there are no new messages.
 
-        `uid`: the `Pulled.uid` that the offset belongs to, or 0 to learn it. Another queue gives no messages.
-        Raises `Disconnected` (that replica does not answer) or the error of its refusal.
+        `uid` is the `Pulled.uid` that the offset refers to, or 0 to find it out. A queue with another uid returns no
+        messages. Raises `Disconnected` if the replica does not respond, or the error that it returns.
         """
         flags = PullFlag.SUBSCRIPTION
         if hold_s > 0:
@@ -459,7 +465,7 @@ class BrokerApi:
                 link = await self._instance.links.get(addr)
                 response = await link.channel.invoke(Command(code=RequestCode.PULL_MESSAGE, ext=header.to_ext()))
         except TimeoutError as error:
-            raise Disconnected(f"{addr} did not answer a pull within {hold_s + HOLD_MARGIN_S:g} s") from error
+            raise Disconnected(f"{addr} did not respond to a pull within {hold_s + HOLD_MARGIN_S:g} s") from error
         routes = self._instance.routes
         view = routes.group(routes.owner(queue))
         if view.name == queue.group or addr in view.all_addresses:
@@ -491,14 +497,14 @@ _PULL_RESPONSES = frozenset(
 
 
 def filter_kind(wanted: Filter) -> str:
-    """RocketMQ's name for the kind of a filter."""
+    """Return RocketMQ's name for the type of a filter."""
     return "SQL92" if isinstance(wanted, Sql) else "TAG"
 
 
 def commit_ext(
     consumer_group: str, queue: Queue, offset: int, set_back: bool, uid: int | None = None
 ) -> dict[str, str]:
-    """The header fields of an offset update (code 15)."""
+    """Return the header fields of an offset update (code 15)."""
     return UpdateOffsetHeader(
         consumer_group=consumer_group,
         topic=queue.topic,
@@ -511,7 +517,7 @@ def commit_ext(
 
 
 def lock_body(client_id: str, consumer_group: str, queues: Iterable[Queue]) -> bytes:
-    """The body of a lock or unlock request."""
+    """Return the body of a lock or unlock request."""
     return LockRequest(
         clientId=client_id,
         consumerGroup=consumer_group,
@@ -520,15 +526,15 @@ def lock_body(client_id: str, consumer_group: str, queues: Iterable[Queue]) -> b
 
 
 class PopApi:
-    """Requests on behalf of one consumer group."""
+    """The pop requests of one consumer group."""
 
     def __init__(self, instance: Instance, consumer_group: str) -> None:
         self._instance = instance
         self._group = consumer_group
         self._held_up: set[tuple[str, str]] = set()
-        """(Replica group, topic) that give nothing more until something is acknowledged; said once."""
+        """The (replica group, topic) pairs that are at their limit of unacknowledged messages. Each is logged once."""
         self._deleted: set[tuple[str, str]] = set()
-        """(Replica group, topic) whose last response said that the topic or the consumer group does not exist."""
+        """The (replica group, topic) pairs whose last response reported a missing topic or consumer group."""
 
     async def pop(
         self,
@@ -544,9 +550,9 @@ class PopApi:
         ordered: bool,
         attempt: str,
     ) -> tuple[list[Popped], bool]:
-        """Up to `count` messages of any queue of one replica group, and whether a large pop would find more.
+        """Pop up to `count` messages from one replica group. Return them, and whether a large pop would find more.
 
-        Brokers without large pops deliver 32 at most. Raises `Disconnected`, or what refused it.
+        Brokers without large pops return at most 32. Raises `Disconnected`, or the error that the broker returns.
         """
         header = PopHeader(
             consumer_group=self._group,
@@ -570,7 +576,7 @@ class PopApi:
                     header = msgspec.structs.replace(header, count_max=min(count, LARGE_COUNT_MAX))
                 response = await self._request(link, group, topic, header)
         except TimeoutError as error:
-            raise Disconnected(f"{addr} did not answer a pop within {hold_s + HOLD_MARGIN_S:g} s") from error
+            raise Disconnected(f"{addr} did not respond to a pop within {hold_s + HOLD_MARGIN_S:g} s") from error
         self._instance.note_leader(self._instance.routes.group(group), response)
         if response.code in _NOTHING:
             self._note_unacknowledged(group, topic, PopResponse.from_ext(response.ext).unacknowledged)
@@ -583,7 +589,7 @@ class PopApi:
         return found, head.large_pops and head.rest_num > 0
 
     async def has_messages(self, group: str, topic: str, *, hold_s: float) -> bool:
-        """Wait up to `hold_s` until a pop would find something. Takes nothing, so it is safe to cancel."""
+        """Wait up to `hold_s` until a pop would find a message. This leases nothing, so it is safe to cancel."""
         header = NotificationHeader(
             consumer_group=self._group,
             topic=topic,
@@ -592,7 +598,7 @@ class PopApi:
             born_time=self._instance.clock.wall_ms(),
             bname=group,
         )
-        failure = Disconnected(f"no address of {group} is known")
+        failure = Disconnected(f"no address is known for replica group {group}")
         for addr in self._instance.targets(group):
             try:
                 with anyio.fail_after(hold_s + HOLD_MARGIN_S):
@@ -613,9 +619,10 @@ class PopApi:
         return Command(code=RequestCode.POP_MESSAGE, ext=header.to_ext())
 
     async def _request(self, link: Link, group: str, topic: str, header: PopHeader) -> Command:
-        """As `Channel.invoke`; but who is cancelled meanwhile leaves nobody's messages behind.
+        """Send a pop and wait for its response, without stranding messages if the caller is cancelled.
 
-        The broker goes on holding the pop, and gives it what is sent next: that goes back, for others to have at once.
+        The broker keeps holding a cancelled pop, and may still lease messages to it. Those are released as soon as the
+        response arrives.
         """
         channel = link.channel
         await channel.capacity()
@@ -650,25 +657,26 @@ class PopApi:
         elif (group, topic) not in self._held_up:
             self._held_up.add((group, topic))
             log.warning(
-                "no more messages, this consumer group has too many of one queue: acknowledge them",
+                "this consumer group has too many unacknowledged messages in one queue, and gets no more until "
+                "it acknowledges them",
                 extra={"consumer_group": self._group, "topic": topic, "group": group, "unacknowledged": count},
             )
 
     async def ack(self, group: str, topic: str, handle: Handle, deadline: float | None = None) -> bool:
-        """The message is done; returns whether the handle still counted. Durable when this returns."""
+        """Acknowledge a message durably, and return whether its handle was still valid."""
         response = await self._instance.call(group, ack_request(self._group, topic, handle, group), deadline=deadline)
         return self._counted(response, group, topic)
 
     async def hide(
         self, group: str, topic: str, handle: Handle, invisible_ms: int, *, release: bool = False
     ) -> Handle | None:
-        """Invisible for so long from now on; returns the handle that counts from here, None when it was too late."""
+        """Make a message invisible for `invisible_ms` from now. Return its new handle, or None if it was too late."""
         request = hide_request(self._group, topic, handle, invisible_ms, group, release=release)
         response = await self._instance.call(group, request)
         return hidden(handle, response.ext) if self._counted(response, group, topic) else None
 
     def was_deleted(self, group: str, topic: str) -> bool:
-        """Whether the last handle did not count because its topic, or the consumer group, is gone."""
+        """Return whether the last handle was rejected because its topic or the consumer group was deleted."""
         return (group, topic) in self._deleted
 
     def _counted(self, response: Command, group: str, topic: str) -> bool:
@@ -676,7 +684,7 @@ class PopApi:
             if not self.was_deleted(group, topic):
                 self._deleted.add((group, topic))
                 log.warning(
-                    "messages not acknowledged, their topic or consumer group was deleted",
+                    "cannot acknowledge messages, their topic or consumer group was deleted",
                     extra={"consumer_group": self._group, "topic": topic, "group": group, "error": response.remark},
                 )
             return False

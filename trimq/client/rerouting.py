@@ -1,8 +1,8 @@
-"""Sends messages again that a broker refused because the producer's route is out of date.
+"""Resending of messages that a broker rejected because the producer's route was stale.
 
-The topic may have fewer queues now, or may have been recreated with the other kind of queues. Its new messages are held
-while the route is refreshed and the messages for queues that are gone come back. Then all are placed by the new route,
-in the order in which they were sent, so no message overtakes an earlier one of its key.
+The topic may now have fewer queues, or may have been recreated with the other kind of queues. New messages for it are
+held while the route is refreshed and the messages for the removed queues are rejected. All of them are then placed by
+the new route in their original order, so no message overtakes an earlier one with the same key.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Hold:
 
 
 class Rerouter:
-    """One per producer. Held messages are in no accumulator, and are certainly not stored by this send."""
+    """A producer's messages that wait for a new route. They are in no accumulator, and are not stored yet."""
 
     def __init__(
         self,
@@ -47,7 +47,9 @@ class Rerouter:
         not_entered: Callable[[], Iterable[Slot]],
         put: Callable[[Slot], None],
     ) -> None:
-        """`busy_queues` have messages in an accumulator, `not_entered` wait for room, and `put` hands one back."""
+        """`busy_queues` lists the queues with messages in an accumulator, and `not_entered` the messages that wait for
+        capacity. `put` returns a message to its accumulator.
+        """
         self.held: dict[str, Hold] = {}
         self._instance = instance
         self._partitioners = partitioners
@@ -57,11 +59,11 @@ class Rerouter:
         self._put = put
 
     def slots(self) -> Iterator[Slot]:
-        """All held messages."""
+        """Return all held messages."""
         return (slot for hold in self.held.values() for slot in hold.slots)
 
     def refused(self, slots: Sequence[Slot], error: TrimqError) -> None:
-        """The broker has no such queue. That is final for messages whose queue was not chosen by the route."""
+        """Hold messages whose queue does not exist. Fail those whose queue was chosen explicitly."""
         for slot in slots:
             if slot.explicit:
                 slot.settle(error)
@@ -71,7 +73,7 @@ class Rerouter:
                 hold.refusals[slot.queue] = error
 
     def route_changed(self, topic: str) -> None:
-        """Use a new route. If its queues are of the other kind, the messages under way will come back first."""
+        """Switch to a new route. If the kind of queues has changed, hold new messages until those in flight return."""
         before = self._partitioners.known.get(topic)
         self._partitioners.route_changed(topic)
         if before is not None and before.logical != self._partitioners.known[topic].logical:
@@ -85,7 +87,7 @@ class Rerouter:
 
     async def _reroute(self, topic: str, hold: Hold) -> None:
         known, backoff = self._partitioners.known, Backoff(self._instance.rng)
-        with anyio.move_on_after(ROUTE_PATIENCE_S):  # the name server may hear of the change after us
+        with anyio.move_on_after(ROUTE_PATIENCE_S):  # the name server may learn of the change later than the client
             while topic in known and any(queue in known[topic].sorted for queue in hold.refusals):
                 await anyio.sleep(backoff.next_s())
                 with suppress(TrimqError):
@@ -95,7 +97,7 @@ class Rerouter:
         while topic in known and self._has_strays(topic, known[topic]):  # noqa: ASYNC110  (several accumulators)
             await anyio.sleep(DRAIN_POLL_S)
         del self.held[topic]
-        if topic in known:  # else the producer is closed
+        if topic in known:  # otherwise the producer is closed
             self._release(topic, known[topic], hold)
 
     def _has_strays(self, topic: str, partitioner: Partitioner) -> bool:
@@ -107,7 +109,7 @@ class Rerouter:
             if not slot.explicit and not partitioner.has(slot.queue):
                 head = slot.bundle[0] if slot.bundle else slot
                 slot.queue = partitioner.choose(slot.message.message) if slot is head else head.queue
-        # Settling lets waiting messages in, which have to stay behind these.
+        # Requeue before settling, because settling admits waiting messages, which must not overtake these.
         for slot in held:
             if slot.queue not in hold.refusals:
                 self._put(slot)

@@ -1,4 +1,4 @@
-"""A consumer's side of the retry policy: reading it from the brokers, and handing failed messages back."""
+"""The consumer's side of the retry policy: fetching it from the brokers, and sending failed messages back."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ __all__ = ["Retries", "after_last_attempt", "get_policy"]
 log = library_log(__name__)
 
 DEFAULT_DELAYS: Final = (10, 30, 60, 120, 180, 240, 300, 360, 420, 480, 540, 600, 1200, 1800, 3600, 7200)
-"""Seconds, for a group without delays of its own: RocketMQ's delay levels from 3 on."""
+"""The retry delays in seconds for a group that has none of its own: RocketMQ's delay levels from 3 on."""
 IN_PLACE_DELAY_S: Final = 1.0
-"""The same for ordered consumers (RocketMQ's suspendCurrentQueueTimeMillis)."""
+"""The default retry delay for ordered consumers (RocketMQ's suspendCurrentQueueTimeMillis)."""
 POLICY_TTL_S: Final = 5.0
 POLICY_TIMEOUT_S: Final = 3.0
 _DEAD_LETTER: Final = -1
-"""In place of a delay level."""
+"""The delay level that dead-letters a message."""
 
 
 class Retries:
-    """Serves one consumer."""
+    """The retry handling of one consumer."""
 
     def __init__(self, instance: Instance, options: ConsumerOptions) -> None:
         self._instance = instance
@@ -42,10 +42,10 @@ class Retries:
         self._options = options
         self._group = options.group
         self._policies: dict[str, tuple[float, RetryPolicy]] = {}
-        """Replica group → when its copy expires, and the consumer group's policy there."""
+        """For each replica group, the cache entry's expiry time and the consumer group's policy there."""
 
     async def policy(self, message: Received) -> RetryPolicy:
-        """The policy for a message that has failed: the group's, with this consumer's limit and default delays."""
+        """Return the policy for a failed message: the group's, with this consumer's limit and the default delays."""
         policy, own = await self._group_policy(message), self._options.max_attempts
         if own is not DEFAULT_ATTEMPTS or policy.max_attempts == DEFAULT_POLICY.max_attempts:
             pops = isinstance(self._options, PopOptions)
@@ -56,7 +56,7 @@ class Retries:
 
     async def _group_policy(self, message: Received) -> RetryPolicy:
         name, now = self._instance.routes.owner(message.queue), anyio.current_time()
-        # While the policy is unknown, no message is given up for a limit that the group may not have.
+        # While the policy is unknown, assume no limit, so that no message is dead-lettered too early.
         expires, policy = self._policies.get(name, (now, RetryPolicy(max_attempts=None)))
         if expires <= now:
             try:
@@ -64,12 +64,12 @@ class Retries:
                 found = response.code == ResponseCode.SUCCESS
                 policy = _policy_of(SubscriptionGroupConfig.from_json(response.body)) if found else DEFAULT_POLICY
             except TrimqError as error:
-                log.info("retry policy not refreshed", extra={"group": self._group, "error": error})
+                log.info("cannot refresh the retry policy", extra={"group": self._group, "error": error})
             self._policies[name] = anyio.current_time() + POLICY_TTL_S, policy
         return policy
 
     async def send_back(self, message: Received, policy: RetryPolicy, level: int, cause: Failure) -> None:
-        """Have the broker deliver it again: after the delay `level`, or for 0 by the group's policy."""
+        """Have the broker redeliver a message after delay `level`, or by the group's policy if `level` is 0."""
         await self._send(message, level, retry_max_times(policy), cause)
 
     async def dead_letter(self, message: Received, cause: Failure) -> None:
@@ -94,12 +94,12 @@ class Retries:
 
 
 def after_last_attempt(message: Received, cause: Failure) -> Failure:
-    """The cause to store with a message that has no attempts left."""
+    """Return the cause to store with a message that has no attempts left."""
     return replace(cause, reason=cause.reason or f"{message.attempt} attempts failed")
 
 
 async def get_policy(instance: Instance, replica_group: str, consumer_group: str) -> RetryPolicy | None:
-    """None if the replica group does not know the consumer group."""
+    """Return a consumer group's retry policy, or None if the group does not exist in that replica group."""
     config = await _config(instance, replica_group, consumer_group)
     return None if config is None else _policy_of(config)
 

@@ -1,20 +1,20 @@
-"""Where topics live and who leads: what a client knows about the cluster, and asking the name servers for it.
+"""The client's cache of topic routes and leaders, and the name server queries that fill it.
 
-A *route* is one topic's answer from a name server: the replica groups that hold it, with their addresses, and how many
-queues each has. A *group view* is what is known of one replica group from all sources: routes, and the leader hints in
-answers (`leaderAddr`, `leaderTerm`). Hints are believed only with a term at least as new as the newest seen, because a
-deposed leader may still name itself; a route is believed always, since the name server refuses old leaders itself.
+A *route* is a name server's response for one topic: its replica groups, their addresses, and their numbers of queues. A
+*group view* combines what routes and the leader hints in responses (`leaderAddr`, `leaderTerm`) report about one
+replica group. A hint is trusted only if its term is at least the newest one seen, because a deposed leader may still
+name itself. A route is always trusted, since the name server already rejects stale leaders.
 
-Name servers hold the same table each on its own, so there is no leader to find: the client stays with one until it
-fails, and goes on to the next in the list. The first is chosen at random, which spreads the clients of a cluster.
+Name servers are independent and hold the same table. The client uses one until it fails, then tries the next in the
+list. The first is chosen at random, to spread the load.
 
-Routes are asked for when first needed, again every 30 s, and whenever somebody finds that they may be old.
+A route is fetched on first use, every 30 s, and whenever there is a sign that it is stale.
 
-A wanted topic is asked for more often while it is *young*: not there yet, just heard of, or with other queues than a
-moment ago. A topic is created in one replica group after another, so its first route may name only some of them, and
-nothing says so. The pauses double, beginning anew with each change: a queue that appears some time after the last
-change is known after as much time again, and a topic that stays as it is costs a few questions more than RocketMQ's
-one in 30 s.
+A wanted topic is refreshed more often while it is *young*: missing, just discovered, or with recently changed queues. A
+topic is created in one replica group after another, so its first route may be incomplete without any sign of that. The
+refresh interval doubles each time, and is reset by every change. A queue that appears some time after the last change
+is thus noticed within the same time again, while a stable topic costs only a few more queries than RocketMQ's one per
+30 s.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ LEADER_ID = 0
 """The broker id under which a master, or the ready leader of a Raft group, is registered."""
 
 DEFAULT_TOPIC = "TBW102"
-"""The template from which brokers create unknown topics; routed wherever they would."""
+"""The template from which brokers auto-create topics. Its route lists the replica groups that do so."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,7 +74,7 @@ class GroupRoute:
     name: str
     cluster: str
     addresses: Mapping[int, str]
-    """Broker id to `ip:port`; id 0 leads, the others are replicas in order of their ids."""
+    """The `ip:port` of each broker id. Id 0 is the leader, and the others follow in order of their ids."""
     read_queues: int
     write_queues: int
     perm: int
@@ -87,28 +87,28 @@ class GroupRoute:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """Where one topic lives, groups sorted by name."""
+    """The replica groups of one topic, sorted by name."""
 
     topic: str
     groups: tuple[GroupRoute, ...]
     owners: tuple[str, ...] = ()
-    """Of a topic with logical queues: the replica group to ask for each. Any group of the topic passes requests on."""
+    """For a topic with logical queues, the replica group that owns each. Any group of the topic forwards requests."""
 
     def group(self, name: str) -> GroupRoute | None:
         return next((group for group in self.groups if group.name == name), None)
 
     @property
     def sys_flag(self) -> int:
-        """The bits that any replica group sets."""
+        """The union of the replica groups' system flags."""
         return reduce(or_, (group.sys_flag for group in self.groups), 0)
 
     @property
     def compacted(self) -> bool:
-        """Whether the topic is compacted. Brokers of earlier versions do not say."""
+        """Whether the topic is compacted. Older brokers do not report this."""
         return bool(self.sys_flag & COMPACTED_FLAG)
 
     def has_queues_of(self, other: Route) -> bool:
-        """Whether both name the same queues in the same groups, wherever those are reached and whoever leads them."""
+        """Return whether both routes have the same queues in the same groups, ignoring addresses and leaders."""
         mine, its = (
             {group.name: (group.read_queues, group.write_queues, group.perm) for group in route.groups}
             for route in (self, other)
@@ -117,7 +117,7 @@ class Route:
 
     @property
     def read_queues(self) -> tuple[Queue, ...]:
-        """All queues that may be read, sorted."""
+        """All readable queues, sorted."""
         if self.owners:
             return self._logical(PERM_READ)
         return tuple(
@@ -129,7 +129,7 @@ class Route:
 
     @property
     def write_queues(self) -> tuple[Queue, ...]:
-        """All queues that may be written, sorted: the list that order keys are mapped onto."""
+        """All writable queues, sorted. Order keys are mapped onto this list."""
         if self.owners:
             return self._logical(PERM_WRITE)
         everywhere = pins_keys(self.sys_flag) and any(group.perm & PERM_WRITE for group in self.groups)
@@ -141,12 +141,12 @@ class Route:
         )
 
     def _logical(self, perm: int) -> tuple[Queue, ...]:
-        """All or none: an order key keeps its queue whatever becomes of a group."""
+        """Return all logical queues or none, so that an order key keeps its queue whatever happens to a group."""
         allowed = any(group.perm & perm for group in self.groups)
         return tuple(Queue(self.topic, LOGICAL_GROUP, number) for number in range(len(self.owners)) if allowed)
 
     def provisional(self, topic: str, queues: int) -> Route:
-        """The route that `topic` will have once every group of this one created it with `queues` queues at most."""
+        """Return the route that `topic` will have once these groups have created it with up to `queues` queues."""
         return Route(
             topic,
             tuple(
@@ -164,7 +164,7 @@ class Route:
 
 
 def read_route(topic: str, data: TopicRouteData) -> Route:
-    """A name server's answer as a Route. Queue data of a group without addresses is left out: nobody to ask."""
+    """Convert a name server's response to a `Route`, omitting replica groups that have no addresses."""
     brokers = {broker.brokerName: broker for broker in data.brokerDatas}
     groups = []
     for queues in sorted(data.queueDatas, key=lambda queue_data: queue_data.brokerName):
@@ -188,29 +188,29 @@ def read_route(topic: str, data: TopicRouteData) -> Route:
 
 
 def interleave(queues: Iterable[Queue]) -> list[Queue]:
-    """Queues in an order that goes round the groups: consecutive messages load all groups, also in short runs."""
+    """Order queues to alternate between replica groups, so that even a short run of messages uses all of them."""
     return sorted(queues, key=lambda queue: (queue.id, queue.group))
 
 
 @dataclass(slots=True)
 class GroupView:
-    """What is known of one replica group."""
+    """The client's view of one replica group: its addresses, leader and term."""
 
     name: str
     addresses: dict[int, str] = field(default_factory=dict)
     leader: str | None = None
     term: int = 0
-    """The newest term that an answer of this group carried; 0 with brokers that know no terms."""
+    """The newest term seen in a response from this group, or 0 if its brokers have no terms."""
 
     def routed(self, addresses: Mapping[int, str]) -> None:
-        """A route named the group's replicas: also whether one leads, and that the leader of before is gone."""
+        """Update the view from a route. The previous leader is kept only if it is still listed and no other leads."""
         self.addresses = dict(addresses)
         leader = addresses.get(LEADER_ID)
         if leader is not None or self.leader not in addresses.values():
             self.leader = leader
 
     def hinted(self, leader: str, term: int) -> bool:
-        """An answer named the leader of `term`. Returns whether that is news worth following."""
+        """Apply a response's hint about the leader of `term`, and return whether the leader changed."""
         if term < self.term or not leader:
             return False
         news = leader != self.leader
@@ -219,8 +219,7 @@ class GroupView:
         return news
 
     def targets(self, *, replicas: bool) -> list[str]:
-        """Addresses to try, best first. `replicas`: any of them will do, since they pass on what only a leader may
-        do."""
+        """Return the addresses to try, leader first. `replicas` adds the others, which forward to the leader."""
         order = [self.leader] if self.leader else []
         if replicas:
             order += [addr for _, addr in sorted(self.addresses.items())]
@@ -232,13 +231,13 @@ class GroupView:
 
 
 RESPONSE_TIMEOUT_S = 3.0
-"""RocketMQ's default timeout of a route query."""
+"""RocketMQ's default timeout for a route query."""
 
 
 def split_addresses(namesrv: str | Sequence[str]) -> tuple[str, ...]:
-    """`host:port` or `ws://host:port` addresses from text with `;`, `,` or blanks between them, or from a sequence.
+    """Parse `host:port` or `ws://host:port` addresses from a sequence, or from text separated by `;`, `,` or spaces.
 
-    Raises `NoRoute` for none, and for a mixture: whether brokers are reached by WebSocket must be one answer.
+    Raises `NoRoute` if there are none, or if both kinds are mixed, since the kind determines how brokers are reached.
     """
     addresses = name_servers(namesrv if isinstance(namesrv, str) else ";".join(namesrv))
     if not addresses:
@@ -249,7 +248,7 @@ def split_addresses(namesrv: str | Sequence[str]) -> tuple[str, ...]:
     if len({addr.startswith(SCHEMES) for addr in addresses}) > 1:
         raise NoRoute(
             f"{';'.join(addresses)} mixes ws:// addresses with plain ones",
-            advice="give all of them with ws:// (their WebSocket gateways), or none",
+            advice="use ws:// (the WebSocket gateway) for all of them, or for none",
         )
     return addresses
 
@@ -260,18 +259,18 @@ class NameServers:
     def __init__(self, addresses: Sequence[str], remoting: RemotingClient, rng: random.Random) -> None:
         self.addresses = tuple(addresses)
         self.advertised: dict[str, str] = {}
-        """A broker's address as brokers name it → as routes do, where that differs for our network."""
+        """Maps a broker's own address to the one in routes, where they differ for this client's network."""
         self._remoting = remoting
         self._current = rng.randrange(len(self.addresses))
 
     def replace(self, addresses: Sequence[str]) -> None:
-        """Other name servers from now on; the one in use stays in use if it is among them."""
+        """Replace the list of name servers. The current one stays in use if it is in the new list."""
         current = self.addresses[self._current]
         self.addresses = tuple(addresses)
         self._current = self.addresses.index(current) if current in self.addresses else 0
 
     async def request(self, command: Command) -> Command:
-        """The first answer that any name server gives. Raises `NoRoute` when none does."""
+        """Try each name server in turn, and return the first response. Raises `NoRoute` if none responds."""
         failures: list[str] = []
         for _ in self.addresses:
             addr = self.addresses[self._current]
@@ -281,8 +280,8 @@ class NameServers:
             except Disconnected as error:
                 failures.append(error.message)
             except TimeoutError:
-                failures.append(f"{addr} did not answer within {RESPONSE_TIMEOUT_S:g} s")
-                self._remoting.close_channel(addr, failures[-1])  # of a dead host it would stay open for minutes
+                failures.append(f"{addr} did not respond within {RESPONSE_TIMEOUT_S:g} s")
+                self._remoting.close_channel(addr, failures[-1])  # to a dead host it would stay open for minutes
             self._current = (self.addresses.index(addr) + 1 if addr in self.addresses else 0) % len(self.addresses)
         raise no_name_server(*failures)
 
@@ -295,7 +294,7 @@ class NameServers:
         return response
 
     async def route(self, topic: str) -> Route | None:
-        """The route of a topic, None when no live broker has it. Raises `NoRoute` when no name server answers."""
+        """Return a topic's route, or None if no live broker has it. Raises `NoRoute` if no name server responds."""
         header = GetRouteHeader(topic=topic, accept_standard_json_only=True, logical=True)
         response = await self.request(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header.to_ext()))
         if response.code == ResponseCode.TOPIC_NOT_EXIST:
@@ -304,11 +303,11 @@ class NameServers:
         try:
             route = read_route(topic, TopicRouteData.from_json(response.body))
         except ProtocolError as error:
-            raise NoRoute(f"the name server's route of {topic!r} cannot be read: {error}") from error
+            raise NoRoute(f"cannot decode the name server's route for {topic!r}: {error}") from error
         return route if route.groups else None
 
     async def cluster(self, topic: str = "") -> ClusterInfo:
-        """All brokers, and the replica groups that are down; of the latter only those that had `topic`, if given."""
+        """Return all brokers, and the replica groups that are down. `topic` limits the latter to those that had it."""
         header = ClusterInfoHeader(missing=True, topic=topic)
         response = await self.request(Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=header.to_ext()))
         self._check(response)
@@ -320,7 +319,7 @@ class NameServers:
             raise group_is_down(*missing)
 
     async def topics(self) -> list[str]:
-        """The names of all topics, sorted."""
+        """Return the names of all topics, sorted."""
         response = await all_pages(self.request, Command(code=RequestCode.GET_ALL_TOPIC_LIST_FROM_NAMESERVER))
         self._check(response)
         return sorted(TopicList.from_json(response.body).topicList)
@@ -334,28 +333,28 @@ ROUTE_REFRESH_S = 30.0
 """RocketMQ's pollNameServerInterval."""
 
 ROUTE_MISSING_S = 1.0
-"""A topic that is wanted and not there yet is asked for this often at least."""
+"""The longest interval between queries for a wanted topic that does not exist yet."""
 
 ROUTE_HEARD_S = 1.0
-"""First pause after a topic was first heard of: most are old."""
+"""The first refresh interval for a newly discovered topic, which is usually not a new one."""
 
 ROUTE_EXPECTED_S = 0.05
-"""First pause after a topic was created or changed before our eyes: its brokers register within 50 ms."""
+"""The first refresh interval for a topic that was just created or changed. Its brokers register within 50 ms."""
 
 ROUTE_COMPLETE_S = 3.0
-"""How long replica groups that have just created a topic are waited for in its route."""
+"""How long to wait for replica groups that have just created a topic to appear in its route."""
 
 
 @dataclass(slots=True)
 class _Young:
-    """When a young topic is asked for again."""
+    """The refresh schedule of a young topic."""
 
     due: float
     pause: float
 
 
 class Routes:
-    """What the name servers said, and a view of every replica group that appeared in it."""
+    """A cache of routes, with a view of every replica group that has appeared in one."""
 
     def __init__(self, namesrv: NameServers, rng: random.Random, new_group: Callable[[], None]) -> None:
         self._namesrv = namesrv
@@ -365,50 +364,51 @@ class Routes:
         self._requesting: dict[str, anyio.Event] = {}
         self._wanted: dict[str, int] = {}
         self._used: set[str] = set()
-        """Topics asked for since the last full refresh."""
+        """The topics that were looked up since the last full refresh."""
         self._groups: dict[str, GroupView] = {}
         self._watchers: list[Callable[[str], None]] = []
         self._young: dict[str, _Young] = {}
-        """Wanted topics that are asked for more often than the others."""
+        """The wanted topics that are refreshed more often than the others."""
         self._created: dict[str, set[str]] = {}
-        """Topics that we send to though nobody had them: the replica groups that have stored a message since, and that
-        no route has named yet."""
+        """For each topic that this client's sends create, the replica groups that have stored a message but are not in
+        its route yet.
+        """
         self._absent: set[str] = set()
-        """Wanted topics that nobody had when we asked last; membership only."""
+        """The wanted topics that did not exist at the last query. Only used for membership tests."""
         self._sooner = anyio.Event()
 
     @property
     def groups(self) -> tuple[GroupView, ...]:
-        """All replica groups heard of."""
+        """All replica groups seen so far."""
         return tuple(self._groups.values())
 
     def known(self, topic: str) -> Route | None:
-        """The route as last heard, without asking."""
+        """Return the cached route, or None, without querying a name server."""
         self._used.add(topic)
         return self._routes.get(topic)
 
     def group(self, name: str) -> GroupView:
-        """What is known of a replica group."""
+        """Return the view of a replica group, creating an empty one if necessary."""
         view = self._groups.get(name)
         if view is None:
             view = self._groups[name] = GroupView(name)
         return view
 
     def owner(self, queue: Queue) -> str:
-        """The replica group to ask about a queue, as last heard."""
+        """Return the replica group that owns a queue, according to the cached route."""
         route = self.known(queue.topic) if queue.group == LOGICAL_GROUP else None
         return route.owners[queue.id % len(route.owners)] if route is not None and route.owners else queue.group
 
     async def find_owner(self, queue: Queue) -> str:
-        """The same for a queue whose topic may not be known yet. Raises `NoRoute`."""
+        """Like `owner`, but fetch the route if it is needed and not cached. Raises `NoRoute`."""
         if self.owner(queue) == LOGICAL_GROUP:
             await self.route(queue.topic)
         return self.owner(queue)
 
     async def route(self, topic: str) -> Route:
-        """The route of a topic that exists, waiting a moment for one that was just created.
+        """Return the route of an existing topic, waiting briefly in case it was just created.
 
-        Raises `NoRoute`, which names the missing link.
+        Raises `NoRoute` if the topic does not exist or no name server responds.
         """
         patience = anyio.current_time() + ROUTE_MISSING_S
         backoff = Backoff(self._rng)
@@ -418,41 +418,43 @@ class Routes:
             route = await self.refresh(topic)
         if route is None:
             raise NoRoute(
-                f"no broker has the topic {topic!r}", advice="create it, or send to it where auto-creation is on"
+                f"topic {topic!r} does not exist on any broker",
+                advice="create it, or send to it if auto-creation is enabled",
             )
         return route
 
     async def publish_route(self, topic: str, queues: int) -> tuple[Route, bool]:
-        """The route for sending, and whether the topic exists; if not, the route that auto-creation will make."""
+        """Return the route for sending, and whether the topic exists. If not, it is the route after auto-creation."""
         route = self.known(topic) or await self.refresh(topic)
         if route is not None:
             return route, True
         template = await self.refresh(DEFAULT_TOPIC)
         if template is None:
             raise NoRoute(
-                f"no broker has the topic {topic!r}, and none creates topics by itself",
+                f"topic {topic!r} does not exist on any broker, and auto-creation is disabled",
                 advice="create the topic, or set autoCreateTopicEnable=true on the brokers",
             )
         self._created.setdefault(topic, set())
         return template.provisional(topic, queues), False
 
     async def whole(self, topic: str) -> Route:
-        """The route as the name server knows it now, with every replica group that has stored a message of ours.
+        """Return a fresh route that includes every replica group that has stored a message from this client.
 
-        For whoever must see all messages of a topic: the groups that create it register one after another, and each
-        only after it has acknowledged a message. Raises `NoRoute`, also when one of them has not registered after 3 s.
+        Use this to see all messages of a topic. The replica groups that create it register one by one, each only after
+        it has acknowledged a message. Raises `NoRoute`, also if one of them has not registered within 3 s.
         """
         await self.refresh(topic)
         missing = self._created.get(topic)
         if missing and not await self.complete(topic, missing):
             raise NoRoute(
-                f"the route of {topic!r} is incomplete: {', '.join(sorted(missing))} has stored messages of it",
-                advice="check that this replica group reaches the name servers",
+                f"the route of {topic!r} is incomplete: it lacks {', '.join(sorted(missing))}, which has stored "
+                "messages of the topic",
+                advice="check that this replica group can reach the name servers",
             )
         return await self.route(topic)
 
     def stored(self, topic: str, group: str) -> None:
-        """A replica group has acknowledged a message: it has the topic, whether a route says so or not."""
+        """Record that a replica group has acknowledged a message, and so has the topic even if the route omits it."""
         created = self._created.get(topic)
         if created is not None:
             route = self._routes.get(topic)
@@ -460,9 +462,9 @@ class Routes:
                 created.add(group)
 
     async def refresh(self, topic: str) -> Route | None:
-        """Ask the name server for a route now; None when no broker has the topic (an old route is kept and returned).
+        """Fetch a topic's route now. If no broker has the topic, return the cached route, or None.
 
-        Callers that ask for the same topic at the same time share one question. Raises `NoRoute` when nobody answers.
+        Concurrent callers for one topic share a single query. Raises `NoRoute` if no name server responds.
         """
         while (requesting := self._requesting.get(topic)) is not None:
             await requesting.wait()
@@ -481,7 +483,7 @@ class Routes:
         return self._routes.get(topic)
 
     async def lists(self, queue: Queue) -> bool:
-        """Whether the name server has this queue in its topic's route right now. Raises `NoRoute`."""
+        """Query whether the topic's current route lists this queue. Raises `NoRoute`."""
         route = await self._namesrv.route(queue.topic)
         if route is not None:
             self._learn(queue.topic, route)
@@ -506,12 +508,12 @@ class Routes:
                 watcher(topic)
 
     def watch(self, callback: Callable[[str], None]) -> Callable[[], None]:
-        """Call back with each topic whose route changed; returns the call that ends this."""
+        """Register a callback for each topic whose route changes, and return a function that unregisters it."""
         self._watchers.append(callback)
         return lambda: self._watchers.remove(callback)
 
     def want(self, topic: str) -> None:
-        """Keep this topic's route fresh, also while nobody has the topic."""
+        """Keep a topic's route fresh until `unwant`, even while the topic does not exist."""
         new = topic not in self._wanted
         self._wanted[topic] = self._wanted.get(topic, 0) + 1
         if topic not in self._routes:
@@ -520,19 +522,19 @@ class Routes:
             self._refresh_soon(topic, ROUTE_HEARD_S)
 
     def expect(self, topic: str) -> None:
-        """A wanted topic that nobody had may be there in the next moment."""
+        """Refresh a missing wanted topic soon, because it may be about to be created."""
         if topic not in self._routes and topic in self._wanted:
             young = self._young.get(topic)
             if young is None or young.pause > ROUTE_EXPECTED_S:
                 self._refresh_soon(topic, ROUTE_EXPECTED_S)
 
     def doubt(self, topic: str) -> None:
-        """A broker contradicts the route of a wanted topic: ask again soon, and then less and less often."""
+        """Refresh a wanted topic soon, with backoff, because a broker contradicts its route."""
         if topic in self._wanted and topic not in self._young:
             self._refresh_soon(topic, ROUTE_EXPECTED_S)
 
     def moved(self, topic: str) -> None:
-        """A leader or a logical queue of a wanted topic is not where the route says: ask again at once."""
+        """Refresh a wanted topic promptly, because a leader or a logical queue is not where its route says."""
         young = self._young.get(topic)
         if topic in self._wanted and (young is None or young.pause > ROUTE_EXPECTED_S):
             self._refresh_soon(topic, ROUTE_EXPECTED_S)
@@ -546,7 +548,7 @@ class Routes:
             self._absent.discard(topic)
 
     async def complete(self, topic: str, groups: Set[str]) -> bool:
-        """Ask until the route names all of these replica groups, which have just created the topic; at most 3 s.
+        """Poll for up to 3 s until the route lists all of these replica groups, which have just created the topic.
 
         Returns whether it does.
         """
@@ -565,7 +567,7 @@ class Routes:
         self._sooner.set()
 
     async def run(self) -> None:
-        """Ask again every 30 s for what is wanted or was used lately, sooner for what is young, until cancelled."""
+        """Refresh wanted and recently used routes every 30 s, and young ones sooner. Runs until cancelled."""
         next_full = anyio.current_time() + ROUTE_REFRESH_S
         while True:
             due = min((young.due for young in self._young.values()), default=next_full)
@@ -584,11 +586,11 @@ class Routes:
                 try:
                     await self.refresh(topic)
                 except TrimqError as error:
-                    log.info("route not refreshed", extra={"topic": topic, "error": error})
+                    log.info("cannot refresh route", extra={"topic": topic, "error": error})
                     break
 
     def _grow(self, topic: str, now: float) -> None:
-        """The next pause of a young topic is twice as long, until it is as old as the others."""
+        """Double a young topic's refresh interval. At the normal interval it stops being young."""
         pause = 2 * self._young[topic].pause
         if topic not in self._routes:
             pause = min(pause, ROUTE_MISSING_S)
@@ -598,14 +600,14 @@ class Routes:
             del self._young[topic]
 
     def _forget_unused(self) -> None:
-        """A client that once looked at many topics must not ask for them for ever."""
+        """Evict unused routes, so that a client that once used many topics does not refresh them forever."""
         for topic in list(self._routes):
             if topic not in self._wanted and topic not in self._used:
                 del self._routes[topic]
         self._used.clear()
 
     async def learn_cluster(self) -> None:
-        """Get to know every replica group there is. Raises `TrimqError` when no name server answers."""
+        """Discover all replica groups of the cluster. Raises `TrimqError` if no name server responds."""
         for name, broker in (await self._namesrv.cluster()).brokerAddrTable.items():
             known = name in self._groups
             self.group(name).routed(broker.brokerAddrs)
@@ -613,9 +615,9 @@ class Routes:
                 self._new_group()
 
     async def find_leader(self, group: str, topic: str | None = None) -> None:
-        """Ask the name server who leads a group by now. Says nothing when it does not answer.
+        """Refresh a replica group's leader from the name server, ignoring errors.
 
-        By the route of a topic that lies there; a group of which no topic is known (a young one) by the cluster table.
+        This uses the route of one of the group's topics, or the cluster table if none is cached.
         """
         topic = topic or next((topic for topic, route in self._routes.items() if route.group(group)), None)
         try:
@@ -624,7 +626,7 @@ class Routes:
                 return
             broker = (await self._namesrv.cluster()).brokerAddrTable.get(group)
         except TrimqError as error:
-            log.debug("route not refreshed", extra={"topic": topic, "group": group, "error": error})
+            log.debug("cannot refresh route", extra={"topic": topic, "group": group, "error": error})
             return
         if broker is not None:
             self.group(group).routed(broker.brokerAddrs)

@@ -1,29 +1,30 @@
-"""Carries one accumulator: finds the group's leader, transmits what the accumulator hands out, judges the answers.
+"""The I/O for one accumulator: finding the leader, transmitting requests and handling their responses.
 
-One task per producer and replica group, woken by new messages, by answers and by lost connections; between two wake-ups
-nothing here runs. Transmitting and judging are synchronous (the answer's callback runs in the connection's reader), so
-the cost per message is a share of one wake-up.
+There is one task per producer and replica group, woken by new messages, responses and lost connections. Transmitting
+and handling responses are synchronous (the response callback runs in the connection's reader), so each message costs
+only a share of one wake-up.
 
-The task does what its state says. The first state whose condition holds is the one that counts:
+The task is a state machine. Its state is the first one whose condition holds:
 
-| state | condition | the task | goes on to |
+| state | condition | action | next states |
 |---|---|---|---|
-| silent | requests in flight have had no answer for `STALL_S` | asks the name server who leads | ready, connecting |
-| idle | nothing waits or is in flight | sleeps; looks for a group in trouble each second | connecting, ready |
-| paused | the broker cannot store now | waits for `_pause_until` | connecting, ready |
-| connecting | there is no link | tries the next replica, or waits and asks who leads | ready |
-| changing | another replica leads, this one passes requests on | sends nothing until all are answered | connecting |
-| ready | there is a link | transmits what the accumulator hands out | any other |
+| silent | requests in flight have had no response for `STALL_S` | look up the leader | ready, connecting |
+| idle | nothing is waiting or in flight | sleep; probe an unhealthy group every second | connecting, ready |
+| paused | the broker cannot store now | wait until `_pause_until` | connecting, ready |
+| connecting | there is no link | try the next replica, or back off and look up the leader | ready |
+| changing | this replica only forwards to the leader | wait for the responses in flight | connecting |
+| ready | there is a link | transmit the accumulator's requests | any other |
 
-What an answer means stands in `_validate`. What is *not* an answer matters as much:
-- the connection ends: everything in flight on it is doubtful; the accumulator begins again at another replica at once,
-  which parks or passes the requests on until a leader is there;
-- silence: a frozen leader keeps its connections, so the link is left when another replica leads by now, and after
-  `SILENT_S` it counts as dead.
+`_validate` interprets responses. There are two ways to get none:
 
-The accumulator of a logical queue stays with one piece of it, which its requests name, until that piece's group says
-that the oldest unsettled request is not stored and never will be. So whatever is in doubt is settled where it may be
-stored.
+- The connection is lost. Everything in flight on it is doubtful, and the accumulator restarts immediately at another
+  replica, which holds or forwards the requests until there is a leader.
+- The broker is silent. A frozen leader keeps its connections open, so the link is abandoned as soon as another replica
+  leads, or after `SILENT_S`.
+
+The requests for a logical queue name one mapping item. The sender stays with that item until its replica group reports
+that the oldest unsettled request is not stored and never will be. Doubtful requests are thus always settled where they
+may have been stored.
 """
 
 from __future__ import annotations
@@ -51,29 +52,29 @@ __all__ = ["Sender", "State"]
 log = logging.getLogger(__name__)
 
 SLOW_S = 0.5
-"""An answer that takes longer makes a group a slow one ..."""
+"""A response that takes longer than this marks its replica group as slow."""
 SLOW_TIMES, SLOW_MAX_S = 10, 30.0
-"""... for so many times that long, at most so long."""
+"""A group stays slow for `SLOW_TIMES` times the response time, up to `SLOW_MAX_S`."""
 STALL_S = 0.3
-"""Silence with requests in flight: ask who leads. Shorter than an election, which takes about half a second."""
+"""The silence after which the leader is looked up. It is shorter than an election, which takes about half a second."""
 
 RETRY_S = 0.1
-"""Then again this often: every moment between the new leader's registration and our noticing is downtime."""
+"""The interval of further lookups. It is short, because any delay in noticing the new leader is downtime."""
 
 SILENT_S = 3.0
-"""Silence after which a connection counts as dead; RocketMQ's send timeout."""
+"""The silence after which a connection is abandoned. This is RocketMQ's send timeout."""
 
 RECOVERY_S = 1.0
-"""How often a group in trouble is looked at while nothing is bound to it."""
+"""The interval at which an unhealthy replica group is probed while it has no messages."""
 
 DETOUR_S = 30.0
-"""A leader that could not be reached is tried again after so long, while another replica passes requests on."""
+"""How long to keep sending through another replica before an unreachable leader is tried again."""
 
 QUEUED_BYTES_MAX = 4 * 1024 * 1024
-"""With so much unsent on the connection nothing more is encoded."""
+"""No more requests are encoded while this many bytes are unsent on the connection."""
 
 ERROR_ATTEMPTS_MAX = 3
-"""Transmissions after which a bare SYSTEM_ERROR is believed (Java's client tries three times, too)."""
+"""The number of transmissions after which a generic SYSTEM_ERROR is final. Java's client also tries three times."""
 
 _STORED = frozenset({0, 10, 11, 12})
 
@@ -85,13 +86,13 @@ _REFUSED_FOR_GOOD = frozenset(
         ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
     }
 )
-"""Nothing was stored, and nothing will be, whoever leads."""
+"""Permanent rejections: nothing was stored, and no leader would store it."""
 
 _NO_SUCH_QUEUE = ("is out of range: topic", "has logical queues, which this producer does not know")
-"""In the remarks of those among them that are due to an old route."""
+"""Fragments of the remarks that identify a permanent rejection as the result of a stale route."""
 
 _REFUSED_HERE = frozenset({ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST})
-"""Nothing was stored, and nothing of this topic will be in this replica group; another one may take it."""
+"""Rejections of the topic by this replica group. Nothing was stored, and another group may accept it."""
 
 _NOT_STORED = frozenset(
     {
@@ -103,11 +104,11 @@ _NOT_STORED = frozenset(
         ResponseCode.FLOW_CONTROL,
     }
 )
-"""Surely not stored by this transmission; another one may go well."""
+"""Transient rejections: this transmission stored nothing, and a retry may succeed."""
 
 
 class State(Enum):
-    """What a driver is about: see the table in the module docstring."""
+    """The state of a sender. See the table in the module docstring."""
 
     SILENT = "silent"
     IDLE = "idle"
@@ -118,7 +119,7 @@ class State(Enum):
 
 
 class Sender:
-    """See the module docstring. `run` is its task; everything else is synchronous."""
+    """The driver of one accumulator; see the module docstring. `run` is its task."""
 
     def __init__(
         self,
@@ -137,13 +138,13 @@ class Sender:
     ) -> None:
         self._logical = logical
         self._generation = -1
-        """Of the logical queue's piece that may store our requests; -1: none may, its group is asked which is open."""
+        """The generation of the mapping item that may store the requests, or -1 to ask which item is open."""
         self.group = group
         self.accumulator = Accumulator(group, sequenced=pid is not None, batching=batching)
         self.healthy = True
-        """False while the group cannot be reached or refuses: messages that may go elsewhere do."""
+        """False while the group is unreachable or rejects requests. Unpinned messages then go elsewhere."""
         self.last_error: TrimqError | None = None
-        """Why it is not healthy; goes into the error of a message that ran out of time."""
+        """The latest failure, which is included in the error of a message that times out."""
         self._instance = instance
         self._view = instance.routes.group(group)
         self._producer_group = producer_group
@@ -154,41 +155,43 @@ class Sender:
         self._no_such_queue = no_such_queue
         self._loop = loop
         self.transmitted = 0
-        """Requests sent, repetitions included."""
+        """The number of requests sent, including retries."""
         self._wake = self._loop.event()
         self._poked = False
-        """`poke` has set this `_wake` already."""
+        """True if `poke` has already set the current `_wake`."""
         self._link: Link | None = None
         self._one_by_one = True
-        """Ready: what was transmitted last was a single message."""
+        """True if only one message was waiting at the last transmission."""
         self._avoid: set[str] = set()
-        """Connecting: addresses that did not answer, or could not store."""
+        """The addresses to skip when connecting, because they did not respond or could not store."""
         self._hops = 0
-        """Connecting: replicas tried since something was stored, or since the last wait."""
+        """The number of replicas tried since the last stored request or the last backoff."""
         self._backoff = Backoff(instance.rng)
-        """Connecting and paused: how long to wait."""
+        """The backoff for the connecting and paused states."""
         self._pause_until = 0.0
-        """Paused: until then; 0 when it is not."""
+        """The end of the paused state, or 0 if the sender is not paused."""
         self._passed_over: tuple[str | None, int] | None = None
         self._detour_until = self._doubt_at = 0.0
-        """Ready, at another replica: leader and term that did not serve; when it is tried, and the route asked for."""
+        """While sending through another replica: the leader and term that were bypassed, and the times at which to
+        retry that leader and to refresh the route.
+        """
         self._changing = False
         self._silent = False
         self._heard = 0.0
-        """When the link gave its last answer, or had nothing to answer."""
+        """The time of the link's last response, or at which it last had nothing in flight."""
         self._slow_until = 0.0
-        """Its answers took long: until then others are preferred."""
+        """The time until which other groups are preferred, because this one responded slowly."""
         self._request_at = 0.0
-        """Silent: when the name server may be asked again."""
+        """The earliest time for the next leader lookup in the silent state."""
 
     @property
     def quick(self) -> bool:
-        """Whether its answers came promptly of late."""
+        """True if the group's recent responses were prompt."""
         return not self._slow_until or anyio.current_time() >= self._slow_until
 
     @property
     def state(self) -> State:
-        """What the task does next."""
+        """The current state, which determines what the task does next."""
         if self._silent:
             return State.SILENT
         if self.accumulator.idle:
@@ -200,10 +203,10 @@ class Sender:
         return State.CHANGING if self._changing else State.READY
 
     def poke(self) -> None:
-        """A message was put in.
+        """Handle a newly added message.
 
-        Where messages come one by one it goes out at once. Where the last ones came together, the next ones will, too:
-        then the task sends them, after all who were woken by the same answers had their turn.
+        If messages have been arriving singly, it is transmitted immediately. If they have been arriving in bursts, the
+        task sends it instead, after all callers that were woken by the same responses have added theirs.
         """
         if self._one_by_one and self._link is not None and not self.accumulator.busy and not self._pause_until:
             self._transmit()
@@ -212,11 +215,11 @@ class Sender:
             self._wake.set()
 
     def wake(self) -> None:
-        """There may be something to do."""
+        """Wake the task to check for work."""
         self._wake.set()
 
     def check_at(self, now: float) -> None:
-        """Called every 50 ms: notices silence, so that no accumulator needs a timer."""
+        """Detect a silent link. The producer calls this every 50 ms, so that senders need no timers."""
         if self._link is None or self.accumulator.idle:
             return
         if not self.accumulator.in_flight:
@@ -229,7 +232,7 @@ class Sender:
     # The task
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run the state machine until cancelled."""
         while True:
             match self.state:
                 case State.SILENT:
@@ -243,12 +246,12 @@ class Sender:
                 case State.CONNECTING:
                     await self._connect()
                 case State.CHANGING | State.READY:
-                    await anyio.lowlevel.checkpoint()  # tasks woken by the same answers put their next messages first
+                    await anyio.lowlevel.checkpoint()  # let tasks woken by the same responses add their messages first
                     self._transmit()
                     await self._sleep(None)
 
     async def _rest(self) -> None:
-        """Nothing to send. A group in trouble is looked at now and then, or nothing would ever go there again."""
+        """Wait for work. Probe an unhealthy group periodically, or it would never get messages again."""
         if self.healthy:
             await self._sleep(None)
             return
@@ -259,7 +262,7 @@ class Sender:
             self.healthy = True
 
     async def _sleep(self, seconds: float | None) -> None:
-        """Wait to be woken, at most `seconds`."""
+        """Wait to be woken, for at most `seconds`."""
         if seconds is None:
             await self._wake.wait()
         else:
@@ -268,21 +271,21 @@ class Sender:
         self._wake, self._poked = self._loop.event(), False
 
     async def _find_leader(self) -> None:
-        """The link is silent: leave it when it has been for too long, or when somebody else leads by now."""
+        """Abandon a silent link if it has timed out, or if another replica has become the leader."""
         link = self._link
         if link is None or not self.accumulator.in_flight:
             return
         silent = anyio.current_time() - self._heard
         if silent >= SILENT_S:
-            self._abandon(f"{link.addr} has not answered for {silent:.1f} s")
+            self._abandon(f"{link.addr} has not responded for {silent:.1f} s")
             return
         with anyio.move_on_after(ATTEMPT_S):
             await self._instance.routes.find_leader(self.group)
         if self._link is link and self._view.leader not in (link.addr, None, *self._avoid):
-            self._abandon(f"{link.addr} is silent, and {self._view.leader} leads by now")
+            self._abandon(f"{link.addr} is not responding, and {self._view.leader} is now the leader")
 
     async def _connect(self) -> None:
-        """Find a replica that may take our requests. Leaves no link when there is none yet: then `run` comes back."""
+        """Try to connect to one replica. On failure there is still no link, and `run` calls this again."""
         if self._logical is not None and (not self.healthy or not self._view.addresses):
             await self._follow_route(self._logical)
         targets = [addr for addr in self._instance.targets(self.group) if addr not in self._avoid]
@@ -306,7 +309,7 @@ class Sender:
                 link = await self._instance.links.get(addr)
         except (Disconnected, TimeoutError) as error:
             self._avoid.add(addr)
-            reason = error if isinstance(error, Disconnected) else Disconnected(f"{addr} does not answer")
+            reason = error if isinstance(error, Disconnected) else Disconnected(f"timed out connecting to {addr}")
             self._mark_unhealthy(reason)
             return
         if not self.accumulator.unsettled:
@@ -315,13 +318,13 @@ class Sender:
         self._heard = anyio.current_time()
 
     async def _follow_route(self, queue: Queue) -> None:
-        """The group of a logical queue does not serve, and may be gone: leave it, if nothing is in doubt there."""
+        """Switch to a logical queue's current owner, unless requests may have been stored in the unhealthy old one."""
         routes = self._instance.routes
         with anyio.move_on_after(ATTEMPT_S):
             await routes.find_leader(self.group, queue.topic)
         free = self._generation < 0 or all(request.certain for request in self.accumulator.unsettled)
         owner, route = routes.owner(queue), routes.known(queue.topic)
-        if route is not None and not route.owners:  # recreated with plain queues: any of its groups refuses this one
+        if route is not None and not route.owners:  # recreated with plain queues: any of its groups rejects this one
             owner = self.group if route.group(self.group) else route.groups[0].name
         if free and owner != self.group:
             self._go_to(owner, -1)
@@ -365,7 +368,7 @@ class Sender:
             opaque = channel.next_opaque()
             try:
                 frame = channel.request(self._command(request, opaque, now_ms))
-            except BadRequest as error:  # an explicit batch that is too large for one
+            except BadRequest as error:  # an explicit batch that is too large for one frame
                 self._refuse(link, request, error)
                 continue
             self.transmitted += 1
@@ -400,7 +403,7 @@ class Sender:
             code = RequestCode.SEND_ATOMIC
         return Command(code=code, opaque=opaque, ext=ext, body=body)
 
-    # Answers
+    # Responses
 
     def _on_reply(self, link: Link, request: SealedBatch, reply: Reply) -> None:
         if isinstance(reply, Command):
@@ -434,7 +437,7 @@ class Sender:
             if code == ResponseCode.INVALID_PARAMETER and self._replace_queue(link, request):
                 return
             reason = response.remark or str(response.code)
-            error = BadRequest(f"the broker refuses the message: {reason}")
+            error = BadRequest(f"the broker rejected the message: {reason}")
             if any(text in reason for text in _NO_SUCH_QUEUE) and not (request.atomic or request.again):
                 self._reroute(link, request, error)
             else:
@@ -443,7 +446,7 @@ class Sender:
             self._refuse(link, request, refusal(response, link.addr), others_may_take_it=True)
         elif code == ResponseCode.STALE_SEQUENCE:
             self._fail(
-                request, lambda slot: self._unknown(slot, "an earlier attempt was given up and may have been stored")
+                request, lambda slot: self._unknown(slot, "an earlier attempt was abandoned and may have been stored")
             )
         elif request.attempts < ERROR_ATTEMPTS_MAX:
             self._again(link, request, response, certain=False, at_once=False)
@@ -480,7 +483,7 @@ class Sender:
             slot.settle(stored)
 
     def _end_detour(self, topic: str) -> None:
-        """This replica may only pass our requests on: change to the leader, unless that is the one which failed us."""
+        """Switch from a forwarding replica to the leader, unless that is the leader that recently failed."""
         view, now = self._view, anyio.current_time()
         if view.leader is not None and ((view.leader, view.term) != self._passed_over or now >= self._detour_until):
             self._changing = True
@@ -500,9 +503,9 @@ class Sender:
             slot.settle(StoredBatch(queue, offset, status, duplicate, at, (offset_id,), link.addr))
 
     def _moved(self, link: Link, request: SealedBatch, response: Command) -> None:
-        """The piece that this transmission named has not stored it, and is not open."""
+        """Handle a response that the request's mapping item is closed and has not stored it."""
         ext = response.ext
-        if "home" not in ext:  # Apache's brokers leave the rest to the route
+        if "home" not in ext:  # RocketMQ does not name the new owner, so rely on the route
             self._again(link, request, response, certain=True, at_once=False)
             return
         self.accumulator.refused(request, certain=True)
@@ -512,7 +515,7 @@ class Sender:
             self._restart()
 
     def _again(self, link: Link, request: SealedBatch, response: Command, *, certain: bool, at_once: bool) -> None:
-        """This transmission did not succeed: begin again, from the oldest unsettled request."""
+        """Handle a failed transmission by restarting from the oldest unsettled request."""
         if not self.accumulator.refused(request, certain=certain) or self._link is not link:
             return
         error = refusal(response, link.addr)
@@ -521,10 +524,10 @@ class Sender:
         else:
             self._put_back(self.accumulator.repeat(request))
         if response.code == ResponseCode.OUT_OF_SEQUENCE and request.attempts < ERROR_ATTEMPTS_MAX:
-            return  # the order was broken by an earlier loss, which going back has mended
+            return  # an earlier loss broke the order, and the restart has repaired it
         leader = self._view.leader
         if response.code == ResponseCode.OUTCOME_UNKNOWN and not at_once and leader not in (None, link.addr):
-            self._avoid.add(leader)  # this replica passed it on to a leader that died, and will know the next one first
+            self._avoid.add(leader)  # this replica forwarded it to a leader that died, and will see the next one first
         elif leader not in (None, link.addr) or not at_once:
             self._link = None
             if response.code != ResponseCode.SYSTEM_BUSY and not at_once:
@@ -534,7 +537,7 @@ class Sender:
             self._mark_unhealthy(error)
 
     def _replace_queue(self, link: Link, request: SealedBatch) -> bool:
-        """The topic may have fewer queues than our route says. Returns whether the messages go to queue 0 instead."""
+        """Refresh a route that may list too many queues. Return whether the messages were moved to queue 0."""
         slots = [slot for slot in request.slots if slot.outcome is None]
         for topic in sorted({(slot.target or slot.queue).topic for slot in slots}):
             self._instance.routes.moved(topic)
@@ -547,14 +550,14 @@ class Sender:
                 slot.request, slot.queue = None, Queue(queue.topic, queue.group, 0)
                 accumulator.put(slot)
         if accumulator.sequenced and self._link is link and accumulator.in_flight:
-            self._restart()  # what followed it will be refused as out of sequence
+            self._restart()  # the following requests will be rejected as out of sequence
         return True
 
     def _reroute(self, link: Link, request: SealedBatch, error: TrimqError) -> None:
-        """Its queue does not exist. The messages may go to another one once every transmission was refused."""
+        """Handle a request whose queue does not exist. Its messages can move once every transmission was rejected."""
         accumulator = self.accumulator
         if request.doubtful or (request.interrupted and request.in_flight > 1):
-            self._fail(request, lambda slot: self._unknown(slot, f"an attempt had no answer, then {error.message}"))
+            self._fail(request, lambda slot: self._unknown(slot, f"an attempt got no response, then {error.message}"))
         elif request.in_flight > 1:
             accumulator.refused(request, certain=True)
             return
@@ -565,10 +568,10 @@ class Sender:
                 slot.request = None
             self._no_such_queue(slots, error)
         if accumulator.sequenced and self._link is link and accumulator.in_flight:
-            self._restart()  # what followed it will be refused as out of sequence
+            self._restart()  # the following requests will be rejected as out of sequence
 
     def _refuse(self, link: Link, request: SealedBatch, error: TrimqError, *, others_may_take_it: bool = False) -> None:
-        """This request will never be stored here."""
+        """Handle a request that this replica group will never store."""
         accumulator = self.accumulator
         slots = [slot for slot in request.slots if slot.outcome is None]
         awaited = accumulator.responded(request, stored=False)
@@ -579,7 +582,7 @@ class Sender:
                     slot.request = None
                 self._refused_here(slots, error)
             elif len(slots) > 1 and slots[0].bundle is None:
-                # One of them is at fault; the others only shared its request.
+                # Only one of the messages may be invalid, so resend each in its own request.
                 for slot in slots:
                     slot.request = None
                     slot.message.alone = True
@@ -589,7 +592,7 @@ class Sender:
                     forget_queue(slot)
                     slot.settle(error)
         if accumulator.sequenced and self._link is link and accumulator.in_flight:
-            # What followed it will be refused as out of sequence: its numbers are missing.
+            # The following requests will be rejected as out of sequence, because this one left a gap.
             self._restart()
 
     def _fail(self, request: SealedBatch, outcome: Callable[[Slot], TrimqError]) -> None:
@@ -601,10 +604,10 @@ class Sender:
         message = slot.message.message
         return SendUnknown(f"message {message.id} to {slot.queue}: {reason}", id=message.id)
 
-    # Trouble
+    # Failures
 
     def _lost(self, link: Link, reason: str) -> None:
-        """The connection is gone. Called once per request in flight; the first call does the work."""
+        """Handle a lost connection. This is called once per request in flight, and only the first call acts."""
         if self._link is not link:
             return
         self._avoid.add(link.addr)
@@ -616,7 +619,7 @@ class Sender:
         self._mark_unhealthy(Disconnected(reason))
 
     def _abandon(self, reason: str) -> None:
-        """Stop waiting for a silent connection. It stays open: a late answer still counts."""
+        """Stop waiting for a silent connection. It stays open, so a late response is still processed."""
         link = self._link
         if link is not None:
             self._lost(link, reason)
@@ -635,7 +638,7 @@ class Sender:
         self.last_error = reason
         if self.healthy:
             self.healthy = False
-            log.info("replica group not reachable", extra={"group": self.group, "reason": reason.message})
+            log.info("replica group is unreachable", extra={"group": self.group, "reason": reason.message})
         movable = self.accumulator.take_unpinned()
         if movable:
             self._rehome(self, movable)
@@ -649,7 +652,7 @@ class Sender:
 
 
 def remember_queues(slots: Sequence[Slot]) -> None:
-    """From its first transmission on a message belongs to its queue, until it is certain that it was not stored."""
+    """Pin each message to its queue at its first transmission, until it is certain that it was not stored."""
     for slot in slots:
         message = slot.message.message
         if message._sent_to is None:
@@ -657,12 +660,12 @@ def remember_queues(slots: Sequence[Slot]) -> None:
 
 
 def forget_queue(slot: Slot) -> None:
-    """It is certain that the message was not stored: it may go anywhere."""
+    """Unpin a message that was definitely not stored, so that it may go to any queue."""
     object.__setattr__(slot.message.message, "_sent_to", None)
 
 
 def _no_timers(link: Link) -> BadRequest:
     return BadRequest(
-        f"the broker {link.addr} is older than RocketMQ 5 and would deliver the message at once",
-        advice="use delay_level instead of delay and at",
+        f"broker {link.addr} is older than RocketMQ 5 and would deliver the message immediately",
+        advice="use delay_level instead of delay or at",
     )

@@ -1,4 +1,4 @@
-"""Computes one member's share of the queues of a consumer group.
+"""Computation of one member's share of a consumer group's queues.
 
 There is no coordinator. Each member fetches the member list from a broker, takes the topic's queues from the route,
 sorts both, and applies the same strategy. The result converges once all members see the same lists. Until then a queue
@@ -25,13 +25,13 @@ __all__ = ["AssignmentChange", "Shares", "allocate", "allocate_averagely"]
 log = library_log(__name__)
 
 MEMBERS_TIMEOUT_S = 5.0
-"""Longer than an election. A replica group that is gone delays the assignment of all topics by this much."""
+"""The timeout for fetching members, which exceeds an election. A dead replica group delays a rebalance this long."""
 
 
 def allocate(strategy: AllocationStrategy, queues: Iterable[Queue], members: Iterable[str], me: str) -> Sequence[Queue]:
-    """The queues that fall to member `me`, in order.
+    """Return the queues that are allocated to member `me`, in order.
 
-    A member that is not in the list (its heartbeat has not arrived yet) gets nothing.
+    A member that is not in the list, because its heartbeat has not arrived yet, gets none.
     """
     everyone = sorted(set(members))
     if me not in everyone:
@@ -40,22 +40,22 @@ def allocate(strategy: AllocationStrategy, queues: Iterable[Queue], members: Ite
 
 
 def allocate_averagely(queues: Iterable[Queue], members: Iterable[str], me: str) -> Sequence[Queue]:
-    """The default strategy."""
+    """Allocate queues with the default strategy."""
     return allocate(Averagely(), queues, members, me)
 
 
 @dataclass(frozen=True, slots=True)
 class AssignmentChange:
-    """What to take up and what to let go."""
+    """The queues to acquire and to release."""
 
     gained: tuple[Queue, ...]
     lost: tuple[Queue, ...]
     complete: bool
-    """False when some topic could not be shared out now: try again soon."""
+    """False if some topic could not be allocated, so that the rebalance should be retried soon."""
 
 
 class Shares:
-    """One member's share of the queues of some topics."""
+    """One member's share of the queues of its topics."""
 
     def __init__(
         self, instance: Instance, api: BrokerApi, consumer_group: str, strategy: AllocationStrategy, *, everything: bool
@@ -65,14 +65,14 @@ class Shares:
         self._api = api
         self._group = consumer_group
         self._everything = everything
-        """Broadcast: every member reads every queue."""
+        """True in broadcast mode, where every member reads every queue."""
         self._members: dict[str, list[str]] = {}
-        """Replica group to the members that it knows, for the length of one `change`."""
+        """Each replica group's member list, cached for the duration of one `change`."""
         self._crowded: set[str] = set()
-        """Topics of which the log has said that this member has no queue."""
+        """The topics for which the warning that this member has no queue was logged."""
 
     async def change(self, topics: Mapping[str, bool], held: frozenset[Queue]) -> AssignmentChange:
-        """Compare what should be ours with what is. `topics` says of each whether its absence matters."""
+        """Compare this member's share with the queues it holds. `topics` maps each topic to whether it is required."""
         self._members.clear()
         mine: set[Queue] = set()
         complete = True
@@ -86,7 +86,7 @@ class Shares:
         return AssignmentChange(tuple(sorted(mine - held)), tuple(sorted(held - mine)), complete)
 
     async def _share(self, topic: str) -> tuple[Queue, ...] | None:
-        """Our queues of a topic; None when that cannot be told now, so that what is held stays held."""
+        """Return this member's queues of a topic, or None if they cannot be determined now."""
         route = self._instance.routes.known(topic)
         if route is None:
             return None
@@ -108,8 +108,8 @@ class Shares:
         if topic not in self._crowded and topic != retry_topic(self._group):
             self._crowded.add(topic)
             log.warning(
-                "this member gets nothing, since its group has more members than the topic has queues:"
-                " add queues with admin.create_topic(topic, queues=...), or share single messages with pop()",
+                "this member is idle, because its group has more members than the topic has queues: add queues "
+                "with admin.create_topic(topic, queues=...), or share single messages with pop()",
                 extra={"topic": topic, "group": self._group, "members": members, "queues": queues},
             )
 
@@ -119,8 +119,8 @@ class Shares:
             with anyio.move_on_after(MEMBERS_TIMEOUT_S):
                 members = await self._api.members(self._group, group)
         except TrimqError as error:
-            log.info("consumer list not available", extra={"group": self._group, "error": error})
+            log.info("cannot fetch the consumer list", extra={"group": self._group, "error": error})
             return []
         if self._instance.client_id not in members:
-            self._instance.heartbeat_soon()  # our heartbeat has not arrived there, or the broker has just restarted
+            self._instance.heartbeat_soon()  # the heartbeat has not arrived, or the broker has just restarted
         return members

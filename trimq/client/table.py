@@ -1,11 +1,11 @@
-"""A compacted topic as a mapping: read to its present state, then kept up to date.
+"""A compacted topic as an in-memory mapping that is kept up to date.
 
-One task per queue reads and applies. Brokers compact each queue by itself, so a key that producers have sent to several
-queues has a value in each, and the one stored last counts. That way a table is the same before and after a compaction.
-A value that was restored or mirrored counts with the store time of its original.
+One task per queue reads messages and applies them. Brokers compact each queue separately, so a key that was sent to
+several queues has a value in each, and the most recently stored one wins. A table therefore has the same contents
+before and after a compaction. A restored or mirrored value keeps the store time of its original.
 
-Reading up to an end that was asked for beforehand is not enough: a value may be compacted away meanwhile, for one
-beyond that end. So wherever an answer has a gap, the goal moves to the end which that answer names.
+To catch up, it is not enough to read to an end offset that was fetched earlier: compaction may meanwhile replace a
+value with one past that end. So whenever a response has a gap, the target moves to the end offset in that response.
 """
 
 from __future__ import annotations
@@ -41,9 +41,10 @@ HOLD_S = 15.0
 
 
 class Table(Mapping[str, bytes]):
-    """The newest value of each key of a topic, in memory. Made by `Client.table`.
+    """An in-memory mapping from each key of a compacted topic to its latest value. Use `Client.table` to open one.
 
-    It changes only while the application awaits something. After its block it stays as it was then.
+    The table follows the topic in the background, so it can change whenever the application awaits. After its block
+    exits, it keeps its last contents.
     """
 
     def __init__(self, instance: Instance, sender: Producer, topic: str, tasks: anyio.abc.TaskGroup) -> None:
@@ -53,7 +54,7 @@ class Table(Mapping[str, bytes]):
         self._reader = PullConsumer(instance, PullOptions(), tasks)
         self._sender = sender
         self._values: dict[str, list[tuple[int, Queue, bytes]]] = {}
-        """Key → store time, queue and value in each queue that has one, the newest last."""
+        """For each key, the (store time, queue, value) from every queue that has it, newest last."""
         self._read: dict[Queue, int] = {}
         self._uids: dict[Queue, int] = {}
         self._goals: dict[Queue, int] = {}
@@ -76,46 +77,56 @@ class Table(Mapping[str, bytes]):
         return f"<Table {self.topic}: {len(self)} keys>"
 
     def copy(self) -> dict[str, bytes]:
-        """The table as it is now, for a loop that awaits. Any thread may call it."""
+        """Return a snapshot as a dict, which is safe to iterate over while awaiting. This method is thread-safe."""
         return {key: values[-1][2] for key, values in self._values.copy().items()}
 
     async def put(self, key: str, value: bytes | str) -> Receipt:
-        """Store a value and return when this table has it. Text is sent as UTF-8. Raises as `send` and `sync`."""
+        """Store a value, and wait until it is visible in this table. Text is encoded as UTF-8.
+
+        Raises `BadRequest` for an empty value, and otherwise the same errors as `Producer.send` and `sync`.
+        """
         if value in (b"", ""):
-            raise BadRequest(f"an empty value would delete the key {key!r}", advice="call delete() for that")
+            raise BadRequest(f"an empty value would delete the key {key!r}", advice="call delete() to delete it")
         return await self._store(key, value.encode() if isinstance(value, str) else value, self._queues_of(key)[-1])
 
     async def delete(self, key: str) -> None:
-        """Delete a key, whether it exists or not, and return when this table knows that. Raises as `put`."""
+        """Delete a key if it exists, and wait until it is gone from this table. Raises the same errors as `put`."""
         for queue in self._queues_of(key):
             await self._store(key, b"", queue)
 
     async def sync(self) -> None:
-        """Return when the table has all that was acknowledged, to anybody, before this call.
+        """Wait until the table includes every write, by any client, that was acknowledged before this call.
 
-        Raises what keeps it from reading, when it has not got on for the client's default timeout.
+        If reading makes no progress for the client's default timeout, raises the error that is blocking it.
         """
         self._check()
         api = BrokerApi(self._instance)
         self._take_up(await self._reader.queues(self.topic))
         if not self._read:
-            raise NoRoute(f"no queue of {self.topic!r} may be read", advice="check the permission of topic and broker")
+            raise NoRoute(
+                f"topic {self.topic!r} has no readable queue",
+                advice="check the permissions of the topic and the broker",
+            )
         for queue in list(self._read):
             await self._reach(queue, await api.end_offset(queue))
-            if self._uids.get(queue):  # the end may be that of a new topic, which a long poll has not noticed yet
+            # the end offset may belong to a recreated topic that the long poll has not seen yet
+            if self._uids.get(queue):
                 await self._pull(queue, count=1, wait=0)
         self._check()
 
     def changes(self) -> Changes:
-        """`async for key, value in table.changes()`: what changes from now on; None for a key that was deleted."""
+        """Iterate over future changes, as `(key, value)` pairs. The value is None for a deleted key.
+
+        A slow loop skips intermediate values, and gets only the current value of each changed key.
+        """
         watcher = Changes(self)
         self._watchers.add(watcher)
         return watcher
 
     def _queues_of(self, key: str) -> list[Queue]:
-        """Where a key is; for a new one, where it goes as an order key."""
+        """Return the queues that hold a key. For a new key, return the queue that it maps to as an order key."""
         if type(key) is not str or not key.strip():
-            raise BadRequest(f"the key {key!r} is empty or no text", advice="pass a str")
+            raise BadRequest(f"the key must be a non-empty string, got {key!r}", advice="pass a str")
         return [queue for _, queue, _ in self._values.get(key, ())] or [pick_by_key(tuple(sorted(self._read)), key)]
 
     async def _store(self, key: str, body: bytes, queue: Queue) -> Receipt:
@@ -134,7 +145,7 @@ class Table(Mapping[str, bytes]):
                 await self._until(lambda: self._read[queue] > at)
             self._check()
             if patience.cancelled_caught:
-                raise self._errors.get(queue) or Disconnected(f"{queue} gives nothing at offset {at}")
+                raise self._errors.get(queue) or Disconnected(f"timed out reading {queue} at offset {at}")
 
     async def _until(self, holds: Callable[[], object]) -> None:
         while not (holds() or self._closed or self._failure):
@@ -144,7 +155,7 @@ class Table(Mapping[str, bytes]):
         if self._failure is not None:
             raise self._failure
         if self._closed:
-            raise BadRequest(f"the table {self.topic!r} is closed", advice="use it within its block")
+            raise BadRequest(f"the table {self.topic!r} is closed", advice="use it inside its block")
 
     def _notify(self) -> None:
         self._news.set()
@@ -172,12 +183,12 @@ class Table(Mapping[str, bytes]):
                 self._fail(error)
             except TrimqError as error:
                 if queue not in self._errors:
-                    log.info("a table waits for a queue", extra={"queue": str(queue), "error": error})
+                    log.info("table cannot read a queue, retrying", extra={"queue": str(queue), "error": error})
                 self._errors[queue] = error
             await anyio.sleep(backoff.next_s())
 
     async def _read_on(self, queue: Queue) -> bool:
-        """One read. False: the replica that answered is behind."""
+        """Read and apply one batch. Return False if the replica is lagging or the table has failed."""
         at = self._read[queue]
         batch = await self._pull(queue, count=READ_COUNT, wait=HOLD_S if queue in self._uids else 0)
         if self._failure is not None:
@@ -192,7 +203,7 @@ class Table(Mapping[str, bytes]):
         return batch.next_offset > at or batch.end_offset == at
 
     async def _pull(self, queue: Queue, *, count: int, wait: float) -> Batch:
-        """The next messages of a queue. Fails the table if they would be those of a new topic of its name."""
+        """Fetch the next messages of a queue. Fail the table if the topic was recreated."""
         at, uid = self._read[queue], self._uids.get(queue, 0)
         pulled = await self._reader.read_stored(queue, at, max=count, wait=wait, uid=uid)
         if pulled.next_offset < at or (
@@ -204,10 +215,10 @@ class Table(Mapping[str, bytes]):
         return Batch(messages, pulled.next_offset, pulled.first_offset, pulled.end_offset)
 
     def _recreated(self, queue: Queue) -> None:
-        self._fail(BadRequest(f"{queue} has begun anew: its topic was deleted", advice="open the table again"))
+        self._fail(BadRequest(f"the topic of {queue} was deleted and recreated", advice="open the table again"))
 
     def _fail(self, error: TrimqError) -> None:
-        log.error("a table is no longer kept up to date", extra={"topic": self.topic, "error": error})
+        log.error("table is no longer being updated", extra={"topic": self.topic, "error": error})
         self._failure = error
         self._notify()
 
@@ -226,8 +237,11 @@ class Table(Mapping[str, bytes]):
 
 
 class Changes(AsyncIterator[tuple[str, bytes | None]]):
-    """Keys that have changed, each with its present value: a slow loop skips values, and never falls behind by more
-    than one of each key. Ends with the table's block."""
+    """An iterator over a table's changed keys, each with its current value.
+
+    A slow loop skips intermediate values, so it never lags by more than one change per key. Iteration ends when the
+    table is closed.
+    """
 
     def __init__(self, table: Table) -> None:
         self._table = table
@@ -246,7 +260,7 @@ class Changes(AsyncIterator[tuple[str, bytes | None]]):
 
 @asynccontextmanager
 async def open_table(instance: Instance, sender: Producer, topic: str) -> AsyncIterator[Table]:
-    """A table that has read the topic to its end, and follows it for the length of the block."""
+    """Read a topic to its end into a table, and keep the table up to date for the duration of the block."""
     async with open_background() as tasks:
         table = Table(instance, sender, topic, tasks)
         stop_watching = instance.routes.watch(table._route_changed)

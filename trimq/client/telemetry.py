@@ -1,7 +1,8 @@
-"""OpenTelemetry: spans by the messaging conventions, and a context that travels in a message's properties.
+"""OpenTelemetry support: spans by the messaging conventions, and context propagation in message properties.
 
-There is nothing to enable. If the application has imported OpenTelemetry's API, messages carry the current context; if
-it has also set a tracer provider, sending and processing are spans. Otherwise a message costs one dictionary lookup.
+No setup is needed. If the application has imported OpenTelemetry's API, messages carry the current context. If it has
+also set a tracer provider, sending and processing create spans. Otherwise the cost is one dictionary lookup per
+message.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ class _Message(Protocol):
 
 
 def carried() -> Mapping[str, str]:
-    """The properties that carry the current context; empty when there is none."""
+    """Return the properties that propagate the current context, which are empty if there is none."""
     if API not in sys.modules:
         return _NONE
     from opentelemetry.propagate import inject
@@ -42,7 +43,7 @@ def carried() -> Mapping[str, str]:
 
 
 class Operation:
-    """Makes a context current, and a span within it, until `end` is called in the same task or thread."""
+    """A context and optional span that stay current until `end` is called in the same task or thread."""
 
     __slots__ = ("_span", "_token")
 
@@ -67,7 +68,7 @@ class Operation:
 
 
 def _tracer() -> Tracer | None:
-    """None until the application sets a tracer provider."""
+    """Return the tracer, or None if the application has not set a tracer provider."""
     from opentelemetry import trace
 
     provider = trace.get_tracer_provider()
@@ -107,7 +108,7 @@ def begin_send(messages: Sequence[_Message], client_id: str) -> Operation | None
 
 @contextmanager
 def sending(messages: Sequence[_Message], client_id: str) -> Iterator[None]:
-    """`begin_send` as a block, for calls that are not made once per message."""
+    """`begin_send` as a context manager, for calls outside the per-message hot path."""
     operation = begin_send(messages, client_id)
     failure: BaseException | None = None
     try:

@@ -1,10 +1,10 @@
-"""Deadlines, waiting between attempts, and tasks that run beside a block.
+"""Deadlines, backoff and background tasks.
 
-A call has one deadline: the caller's cancel scope, or the client's default when the caller set none. It bounds every
-attempt and every wait together. The library gives up a moment *before* the caller's scope would be cancelled, so that
-the caller learns what became of the call (`NotStored`, `SendUnknown`, ...) instead of a bare timeout.
+A call has one deadline, which covers all its attempts and waits: that of the caller's cancel scope, or else the
+client's default timeout. The library gives up just *before* the caller's scope would be cancelled, so that the caller
+gets a specific error (`NotStored`, `SendUnknown`, ...) instead of a bare timeout.
 
-Background tasks end with their block, without changing what the block raises.
+Background tasks end with their block, and do not change the exception that the block raises.
 """
 
 from __future__ import annotations
@@ -43,13 +43,13 @@ INTERRUPTS = (KeyboardInterrupt, SystemExit)
 
 @asynccontextmanager
 async def open_background() -> AsyncIterator[anyio.abc.TaskGroup]:
-    """A task group that is cancelled when the block is left.
+    """Open a task group that is cancelled when the block exits.
 
-    Its tasks are shielded from the scopes around the block. Otherwise each of their calls would take a deadline meant
-    for the whole block as its own, and wait that long for a broker that is gone.
+    Its tasks are shielded from the enclosing cancel scopes. Otherwise each of their calls would inherit a deadline
+    meant for the whole block, and wait that long for a dead broker.
 
-    An exception of the block's own comes out as it is: an application catches `NoRoute`, not a group with one in it,
-    and `sys.exit(3)` ends the process with 3. Only a background task that fails raises a group.
+    An exception from the block itself propagates unwrapped, so an application catches `NoRoute` instead of an exception
+    group, and `sys.exit(3)` exits with status 3. Only a failing background task raises a group.
     """
     shield, ready = anyio.CancelScope(shield=True), anyio.Event()
     opened: list[anyio.abc.TaskGroup] = []
@@ -76,9 +76,9 @@ async def open_background() -> AsyncIterator[anyio.abc.TaskGroup]:
 
 
 async def side_by_side(work: Callable[[T], Awaitable[R]], items: Iterable[T], *, most: int) -> list[R]:
-    """The results of `work` for each item, in the items' order; `most` run at a time.
+    """Run `work` on each item, at most `most` at a time, and return the results in order.
 
-    The first error ends the others and comes out as it is, not in a group.
+    The first error cancels the rest, and is raised without an exception group.
     """
     limiter = anyio.CapacityLimiter(most)
     results: dict[int, R] = {}
@@ -101,9 +101,9 @@ async def side_by_side(work: Callable[[T], Awaitable[R]], items: Iterable[T], *,
 
 
 def interrupt_in(group: BaseExceptionGroup) -> BaseException | None:
-    """The Ctrl-C or `sys.exit()` that a group consists of, None when there is anything else in it.
+    """Return the first `KeyboardInterrupt` or `SystemExit` in a group, or None if it contains any other error.
 
-    Ctrl-C reaches whichever task runs at that moment, and a handler that exits is a task, too.
+    These arrive in groups because Ctrl-C interrupts whichever task is running, and a handler that exits is a task too.
     """
     if group.split(INTERRUPTS)[1] is not None:
         return None
@@ -111,16 +111,16 @@ def interrupt_in(group: BaseExceptionGroup) -> BaseException | None:
 
 
 MARGIN_S = 0.02
-"""How much earlier than the caller's scope a call ends by itself; at most a tenth of what is left."""
+"""How long before the caller's deadline a call gives up. The margin is at most a tenth of the remaining time."""
 
 
 def deadline_for(default_timeout: float) -> float:
-    """The point on the event loop's clock at which a call that begins now has to end."""
+    """Return the deadline, on the event loop's clock, for a call that starts now."""
     return bounded_deadline(default_timeout)[0]
 
 
 def bounded_deadline(default_timeout: float) -> tuple[float, bool]:
-    """The same, and whether it is the caller's (then his cancel scope ends the call if we do not)."""
+    """Return the deadline as `deadline_for` does, and whether it comes from the caller's cancel scope."""
     return _bounded(anyio.current_time(), anyio.current_effective_deadline(), default_timeout)
 
 
@@ -132,7 +132,7 @@ def _bounded(now: float, theirs: float, default_timeout: float) -> tuple[float, 
 
 
 class Waitable(Protocol):
-    """What `EventLoop` makes to wait for something."""
+    """An event created by `EventLoop`."""
 
     def set(self) -> object: ...
 
@@ -140,9 +140,9 @@ class Waitable(Protocol):
 
 
 class _Sleeper:
-    """One task that waits once, under Trio, whose events have room for any number and cost twice as much.
+    """A Trio event for one task that waits once. It costs half as much as `trio.Event`.
 
-    The task makes it and waits at once; `set` before that would go unnoticed.
+    The task must wait immediately after creating it, because an earlier `set` is lost.
     """
 
     __slots__ = ("_task",)
@@ -158,7 +158,7 @@ class _Sleeper:
 
     def wait(self) -> Awaitable[object]:
         self._task = trio.lowlevel.current_task()
-        return trio.lowlevel.wait_task_rescheduled(self._cancelled)  # noqa: ASYNC105  (whoever waits awaits it)
+        return trio.lowlevel.wait_task_rescheduled(self._cancelled)  # noqa: ASYNC105  # the caller awaits it
 
     def _cancelled(self, _raise: object) -> trio.lowlevel.Abort:
         self._task = None
@@ -166,18 +166,18 @@ class _Sleeper:
 
 
 class EventLoop:
-    """The functions of the event loop that are called for every message, looked up once.
+    """The event loop functions that are called for every message, looked up once.
 
-    AnyIO looks for the library in use at each call, which is a tenth of what a message costs here; under Trio its own
-    functions are taken.
+    AnyIO detects the running library on every call, which would be a tenth of the cost of a message. This class binds
+    the native functions instead.
     """
 
     def __init__(self) -> None:
-        """Called under the loop that is meant."""
+        """Bind to the running event loop."""
         trios = sniffio.current_async_library() == "trio"
         self.event: Callable[[], Waitable] = trio.Event if trios else anyio.Event
         self.sleeper: Callable[[], Waitable] = _Sleeper if trios else anyio.Event
-        """Makes an event for one task, which has to wait for it at once."""
+        """Creates an event for a single task, which must wait on it immediately."""
         self.now: Callable[[], float] = trio.current_time
         self.checkpoint: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         if not trios:
@@ -187,7 +187,7 @@ class EventLoop:
         self._effective = trio.current_effective_deadline if trios else anyio.current_effective_deadline
 
     def bounded_deadline(self, default_timeout: float) -> tuple[float, bool]:
-        """As the function of that name."""
+        """A faster version of the module's `bounded_deadline`."""
         theirs = self._effective()
         if theirs == inf:
             return self.now() + default_timeout, False
@@ -195,7 +195,7 @@ class EventLoop:
 
 
 class Backoff:
-    """Waits that double, with jitter: 20 ms at first, 200 ms at most (the time that an election takes)."""
+    """Exponential backoff with jitter, by default from 20 ms up to 200 ms, which is about as long as an election."""
 
     def __init__(self, rng: random.Random, first_s: float = 0.02, most_s: float = 0.2) -> None:
         self._rng = rng
@@ -204,11 +204,11 @@ class Backoff:
         self._next_s = first_s
 
     def next_s(self) -> float:
-        """Seconds to wait now."""
+        """Return the next delay in seconds."""
         delay = self._next_s
         self._next_s = min(delay * 2, self._most_s)
         return delay * self._rng.uniform(0.5, 1.0)
 
     def reset(self) -> None:
-        """The last attempt went well."""
+        """Return to the initial delay after a success."""
         self._next_s = self._first_s

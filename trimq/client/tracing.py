@@ -1,10 +1,10 @@
-"""The message trace: who sent a message, who got it, how long each took; written to a topic of its own.
+"""Message traces: who sent and consumed each message and how long it took, written to a trace topic.
 
     async with trimq.connect(namesrv, trace=True) as mq: ...
 
-A record is a line of text put into a bounded buffer, nothing else happens on the way of a send or a handler. A task
-sends what has gathered, several records a message, as RocketMQ's tools read them (`trimq.message.trace`). When brokers
-cannot take traces as fast as they come, records are dropped and counted; an application never waits for its trace.
+A send or a handler only appends a line of text to a bounded buffer. A background task sends the records, several per
+message, in the format that RocketMQ's tools read (`trimq.message.trace`). If the brokers cannot keep up, records are
+dropped and counted, so tracing never blocks the application.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ log = library_log(__name__)
 
 TRACE_GROUP = "_INNER_TRACE_PRODUCER"
 HELD_MAX = 8_192
-"""Records that wait to be sent; beyond it they are dropped."""
+"""The capacity of the buffer. Further records are dropped."""
 BATCH_MAX = 100
-"""Records in one trace message (RocketMQ's own figure)."""
+"""The maximum number of records in one trace message, as in RocketMQ."""
 BODY_MAX_BYTES = 128_000
 """RocketMQ's traceMaxMsgSize."""
 FLUSH_S = 0.5
 LAST_S = 2.0
-"""How long closing a client waits for its last traces."""
+"""How long a closing client waits for its last traces to be sent."""
 
 Send: TypeAlias = Callable[[Message], Awaitable[Receipt]]
 
 
 class Tracer:
-    """Collects records of one client."""
+    """The collector of one client's trace records."""
 
     def __init__(self, clock: Clock, rng: random.Random, topic: str) -> None:
         self.topic = topic
@@ -53,12 +53,12 @@ class Tracer:
         self._rng = rng
         self._held: deque[tuple[str, Sequence[str]]] = deque()
         self._due = anyio.Event()
-        """A message is full, or the client closes."""
+        """Set when a full batch is buffered, or the client is closing."""
         self._closed = False
         self._logged = False
 
     def sent(self, message: Message, group: str, host: str, took_s: float, receipt: Receipt | None) -> None:
-        """A send is over, well (`receipt`) or not."""
+        """Record a finished send. `receipt` is None if it failed."""
         if message.topic == self.topic:
             return
         now_ms = self._clock.wall_ms()
@@ -81,7 +81,7 @@ class Tracer:
         self._put(record, message)
 
     def consumed(self, message: Received, group: str, took_s: float, *, ok: bool) -> None:
-        """A handler is done with a delivery."""
+        """Record a finished delivery."""
         took_ms = round(took_s * 1000)
         record = consumed(
             at_ms=self._clock.wall_ms() - took_ms,
@@ -104,7 +104,7 @@ class Tracer:
             self._due.set()
 
     async def run(self, send: Send) -> None:
-        """Send what has gathered, twice a second or when a message is full, and the rest after `close`."""
+        """Send the buffered records twice a second or when a batch is full. After `close`, send the rest and return."""
         while True:
             with anyio.move_on_after(FLUSH_S):
                 await self._due.wait()
@@ -114,12 +114,12 @@ class Tracer:
                 return
 
     def close(self) -> None:
-        """Have `run` send what is held, and return."""
+        """Make `run` send the buffered records and return."""
         self._closed = True
         self._due.set()
 
     async def _flush(self, send: Send) -> None:
-        """Send everything held; what cannot be sent is dropped, and said once."""
+        """Send all buffered records. Those that cannot be sent are dropped, with a single warning."""
         while self._held:
             body, keys, count = self._take()
             message = Message(topic=self.topic, body=body, keys=keys)
@@ -129,7 +129,9 @@ class Tracer:
                 self.dropped += count
                 if not self._logged:
                     self._logged = True
-                    log.warning("message traces are lost", extra={"topic": self.topic, "error": error})
+                    log.warning(
+                        "cannot send message traces, dropping them", extra={"topic": self.topic, "error": error}
+                    )
 
     def _take(self) -> tuple[bytes, list[str], int]:
         held, size, count = self._held, 0, 0
@@ -150,11 +152,11 @@ def _keys(message: Message) -> Sequence[str]:
 
 @asynccontextmanager
 async def run_tracer(tracer: Tracer, tasks: anyio.abc.TaskGroup, send: Send) -> AsyncIterator[None]:
-    """Trace for the length of the block; on the way out what is held or on its way is sent, for two seconds at most.
+    """Run the tracer for the duration of the block. On exit, wait up to two seconds for the remaining records.
 
-    `tasks`: the client's own, which end after this block.
+    `tasks` is the client's task group, which outlives this block.
     """
-    # Records on their way are held no more: a send that is cancelled loses them, so only time ends it.
+    # Shielded, because records in flight have left the buffer and would be lost if their send were cancelled.
     scope = anyio.CancelScope(shield=True)
     ended = anyio.Event()
 

@@ -1,19 +1,7 @@
-"""Transactions: a message that becomes visible together with work of the application's own.
+"""Transactional messages, which become visible only if the application's local work succeeds.
 
-    async def check(message: trimq.Received) -> trimq.Outcome:
-        return trimq.Outcome.COMMIT if await booked(message.id) else trimq.Outcome.ROLLBACK
-
-    async with mq.producer("bookings", check=check) as producer:
-        async with producer.transaction(trimq.Message(topic="bookings", body=b"...")) as tx:
-            await book(tx.id)          # leaving the block commits, an exception rolls back
-
-On entry the message is stored where nobody sees it (a *half message*); leaving decides. Between the two anything may
-die: then the broker asks a live producer of the same group, and its `check` says what the application's own records
-say. So `check` has to find that out by the message alone, and must not decide by guess: `Outcome.UNKNOWN` makes the
-broker ask again later, a bounded number of times.
-
-The protocol is RocketMQ's; it works with its brokers, too. With ours a decision may be repeated safely, so `commit`
-goes on through failovers until the caller's deadline.
+`Transaction` describes their use. The protocol is RocketMQ's, and works with its brokers too. On trimq brokers a commit
+or rollback is idempotent, so it is retried across failovers until the caller's deadline.
 """
 
 from __future__ import annotations
@@ -43,15 +31,18 @@ __all__ = ["Checker", "Checks", "Outcome", "Transaction"]
 log = library_log(__name__)
 
 CHECKS_MAX = 256
-"""Checks that run or wait at the same time; more are dropped, the broker asks again."""
+"""The limit on running and waiting checks. Further ones are dropped, and the broker sends them again later."""
 CHECKS_AT_ONCE = 16
 LEARN_S = 30.0
-"""How often the cluster is looked at for brokers that this producer has never sent to: they may ask, too."""
+"""The interval for discovering brokers that this producer has never sent to, since they may send checks too."""
 LEARN_AGAIN_S = 1.0
 
 
 class Outcome(IntEnum):
-    """What became of the application's own work. The values are RocketMQ's transaction bits."""
+    """The outcome of a transaction's local work, as returned by a `check` callback.
+
+    `UNKNOWN` makes the broker check again later. The values are RocketMQ's transaction flags.
+    """
 
     COMMIT = 8
     ROLLBACK = 12
@@ -62,7 +53,22 @@ Checker: TypeAlias = Callable[[Received], Awaitable[Outcome] | Outcome]
 
 
 class Transaction:
-    """One half message and its end. Made by `Producer.transaction`; used as an `async with` block."""
+    """A transactional message. Create one with `Producer.transaction`, and use it as a context manager.
+
+        async def check(message: trimq.Received) -> trimq.Outcome:
+            return trimq.Outcome.COMMIT if await booked(message.id) else trimq.Outcome.ROLLBACK
+
+        async with mq.producer("bookings", check=check) as producer:
+            async with producer.transaction(trimq.Message(topic="bookings", body=b"...")) as tx:
+                await book(tx.id)
+
+    Entering the block stores a *half message*, which consumers cannot see. Leaving the block normally commits it, and
+    an exception rolls it back.
+
+    If the process dies or the block is cancelled, the broker calls the `check` of a live producer in the same group.
+    `check` must determine the outcome from the message and the application's own records. It must not guess: return
+    `Outcome.UNKNOWN`, and the broker checks again later, a limited number of times.
+    """
 
     def __init__(
         self, instance: Instance, producer_group: str, message: Message, send_half: Callable[[], Awaitable[Receipt]]
@@ -74,42 +80,44 @@ class Transaction:
         self._half: Receipt | None = None
         self._outcome: Outcome | None = None
         self.receipt: Receipt | None = None
-        """Where the message lies, once it is committed (in plain queues of our brokers; else None)."""
+        """The receipt, once the message is committed. It stays None except for plain queues on trimq brokers.
+        """
 
     @property
     def id(self) -> str:
-        """The message's unique id: keep it with the work, it is what `check` will be asked about."""
+        """The message's unique id. Store it with your local work, so that `check` can look it up."""
         return self._message.id
 
     @property
     def outcome(self) -> Outcome | None:
-        """What was decided here; None while nothing was."""
+        """The outcome that was chosen through this object, or None if none was chosen yet."""
         return self._outcome
 
     async def begin(self) -> None:
-        """Store the half message; entering the block does it. Raises as `Producer.send`."""
+        """Store the half message. Entering the block calls this. Raises the same errors as `Producer.send`."""
         self._half = _check_half(await self._send_half())
 
     async def commit(self) -> None:
-        """Make the message visible.
+        """Commit the transaction, which makes the message visible to consumers.
 
-        Raises `SendUnknown` when no broker confirmed it before the deadline: then it is decided by `check`.
+        Raises:
+            SendUnknown: if no broker confirmed the commit before the deadline. `check` then determines the outcome.
         """
         await self._end(Outcome.COMMIT)
 
     async def rollback(self) -> None:
-        """Drop the message."""
+        """Roll back the transaction, which discards the message. Raises `SendUnknown` as `commit` does."""
         await self._end(Outcome.ROLLBACK)
 
     def unknown(self) -> None:
-        """Decide nothing here: the broker will ask `check`."""
+        """Leave the transaction open, so that the broker resolves it by calling `check`."""
         self._decide(Outcome.UNKNOWN)
 
     def _decide(self, outcome: Outcome) -> Receipt:
         if self._half is None:
-            raise BadRequest("the transaction has not begun", advice="use it as an `async with` block")
+            raise BadRequest("the transaction has not started", advice="use it as an `async with` block")
         if self._outcome not in (None, outcome):
-            raise BadRequest(f"the transaction is {self._outcome!r} already, it cannot become {outcome!r}")
+            raise BadRequest(f"cannot change the transaction's outcome from {self._outcome!r} to {outcome!r}")
         self._outcome = outcome
         return self._half
 
@@ -122,7 +130,7 @@ class Transaction:
             raise SendUnknown(
                 f"{outcome.name.lower()} of message {self.id} was not confirmed: {error.message}",
                 id=self.id,
-                advice="the broker asks the producer group's `check`",
+                advice="the broker will call the producer group's `check`",
             ) from error
         if outcome is Outcome.COMMIT and "queueOffset" in response.ext:
             ext = response.ext
@@ -149,15 +157,16 @@ class Transaction:
                 await self.rollback()
             except TrimqError as problem:
                 log.info(
-                    "rollback not confirmed, the broker will ask", extra={"id": self.id, "reason": problem.message}
+                    "rollback was not confirmed, the broker will check the transaction",
+                    extra={"id": self.id, "reason": problem.message},
                 )
-        # Cancelled: nobody here knows whether the work was done. `check` will.
+        # After a cancellation it is unknown whether the work was done, so `check` decides.
 
 
 async def end_half(
     instance: Instance, group: str, producer_group: str, half: Receipt, outcome: Outcome, *, checked: bool = False
 ) -> Command:
-    """Tell the leader how a half message ends; repeated through failovers. Raises `TrimqError`."""
+    """Send a half message's outcome to the leader, retrying across failovers. Raises `TrimqError`."""
     _, position = parse_offset_message_id(half.offset_id)
     header = EndTransactionHeader(
         producer_group=producer_group,
@@ -180,7 +189,7 @@ _TAKEN = frozenset({int(status) for status in SendStatus})
 
 
 class _NoOwner:
-    """A half message is not consumed: there is nothing to acknowledge."""
+    """The owner of a half message that is passed to `check`. It rejects every consumer operation."""
 
     def entered(self, message: Received) -> None: ...
 
@@ -205,11 +214,11 @@ class _NoOwner:
         self._refuse()
 
     def _refuse(self) -> NoReturn:
-        raise BadRequest("a half message is not consumed", advice="return an Outcome from `check`")
+        raise BadRequest("a half message cannot be consumed", advice="return an Outcome from `check`")
 
 
 class Checks:
-    """Answers brokers that ask about half messages (code 39). One per client instance."""
+    """The handler of transaction checks from brokers (code 39). There is one per client instance."""
 
     def __init__(self, instance: Instance) -> None:
         self._instance = instance
@@ -219,7 +228,7 @@ class Checks:
         instance.serve(RequestCode.CHECK_TRANSACTION_STATE, self._on_check)
 
     def add(self, producer_group: str, checker: Checker) -> Callable[[], None]:
-        """Ask this one about half messages of the group; returns the call that ends it."""
+        """Register a `check` callback for a producer group, and return a function that unregisters it."""
         if self._limiter is None:
             self._limiter = anyio.CapacityLimiter(CHECKS_AT_ONCE)
             self._instance.tasks.start_soon(self._keep_learning)
@@ -232,14 +241,14 @@ class Checks:
         return remove
 
     async def _keep_learning(self) -> None:
-        """Every broker of the cluster has to know this producer group, not only those it has sent to."""
+        """Keep discovering brokers, so that all of them get this producer group's heartbeats."""
         while True:
             pause = LEARN_S
             if any(self._checkers.values()):
                 try:
                     await self._instance.routes.learn_cluster()
                 except TrimqError as error:
-                    log.debug("cluster not known", extra={"reason": error.message})
+                    log.debug("cannot list the cluster's brokers", extra={"reason": error.message})
                     pause = LEARN_AGAIN_S
             await anyio.sleep(pause)
 
@@ -255,7 +264,7 @@ class Checks:
             async with self._limiter:
                 await self._decide(addr, command)
         except TrimqError as error:
-            log.info("the answer to a transaction check was not taken", extra={"addr": addr, "reason": error.message})
+            log.info("cannot send the result of a transaction check", extra={"addr": addr, "reason": error.message})
         finally:
             self._running -= 1
 
@@ -266,13 +275,13 @@ class Checks:
             queue = Queue("", group, 0)
             (message,) = decode_records(bytes(command.body), queue, EVERYTHING, _NoOwner())
         except (ProtocolError, ValueError) as error:
-            log.warning("a transaction check cannot be read", extra={"addr": addr, "error": error})
+            log.warning("cannot decode a transaction check", extra={"addr": addr, "error": error})
             return
         producer_group = message.all_properties.get("PGROUP", "")
         checkers = self._checkers.get(producer_group)
         if not checkers:
             log.warning(
-                "a broker asks about a transaction, and no producer of its group here has a `check`",
+                "received a transaction check, but no producer of its group in this client has a `check`",
                 extra={"group": producer_group, "addr": addr},
             )
             return
@@ -294,9 +303,9 @@ class Checks:
     async def _request(self, checker: Checker, message: Received) -> Outcome:
         try:
             return Outcome(await as_async(checker, 1)(message))
-        except Exception as error:  # the application's own: its failure decides nothing
+        except Exception as error:  # a failure of the application's callback leaves the outcome unknown
             report_failure(error)
-            log.warning("`check` failed, the broker will ask again", extra={"id": message.id}, exc_info=error)
+            log.warning("`check` failed, the broker will check again", extra={"id": message.id}, exc_info=error)
             return Outcome.UNKNOWN
 
     def _group_at(self, addr: str) -> str:
@@ -304,10 +313,10 @@ class Checks:
 
 
 def _check_half(receipt: Receipt) -> Receipt:
-    """A half message is ended by its place: without one it cannot be."""
+    """Return the receipt if it has the half message's position, which a commit or rollback needs."""
     if receipt.offset < 0 or not receipt.offset_id:
         raise NotStored(
-            f"message {receipt.id} was a half message long ago, and its first copy has expired",
-            advice="begin a transaction with a new Message",
+            f"message {receipt.id} was already sent as a half message, and that copy has expired",
+            advice="start a transaction with a new Message",
         )
     return receipt

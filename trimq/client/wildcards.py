@@ -1,11 +1,11 @@
 """Subscriptions to all topics that match a pattern, such as `orders-*`.
 
-The leader of each replica group says which of its topics match and may be read by this account (code 9053); a consumer
-asks again every few seconds. So it hears of a topic late, and yet misses nothing: the leaders also remember when the
-consumer group first asked for the pattern, and a queue without a committed offset is read from that time on.
+Every few seconds, a consumer queries each replica group's leader for the matching topics that its account may read
+(code 9053). It discovers a new topic late, but misses no messages: the leaders record when the consumer group first
+used the pattern, and a queue without a committed offset is read from that time on.
 
-Heartbeats leave these topics out. Members hear of them at different times, and would seem to subscribe differently; and
-a right that is revoked would have the whole heartbeat refused.
+Heartbeats omit these topics. Members discover them at different times and would appear to subscribe differently, and a
+revoked permission would cause the whole heartbeat to be rejected.
 """
 
 from __future__ import annotations
@@ -35,15 +35,15 @@ PARALLEL = 16
 
 
 class Match(NamedTuple):
-    """What a consumer wants of a topic that matches."""
+    """A consumer's subscription to one matching topic."""
 
     filter: Filter
     since_ms: int
-    """What was stored from this time on is for the group, even if it starts at the end."""
+    """The group receives the messages stored from this time on, even with `Start.LAST`."""
 
 
 class Wildcards:
-    """The patterns of one consumer. `take` is given all topics that match, whenever these are others than before."""
+    """The patterns of one consumer. `take` is called with all matching topics whenever they change."""
 
     def __init__(
         self,
@@ -58,18 +58,20 @@ class Wildcards:
         self._take = take
         self._broadcast = broadcast
         self._topics: dict[str, dict[str, list[str]]] = {pattern: {} for pattern in options.patterns}
-        """Pattern → replica group → what it said last. That stands while it does not answer."""
+        """The latest matching topics, by pattern and replica group. They are kept while a group does not respond."""
         self._since_ms: dict[str, int] = {}
         self._taken: dict[str, Match] = {}
 
     async def begin(self) -> None:
-        """Ask for the first time. Raises `TrimqError` unless all groups answer: any may know the oldest time."""
+        """Run the first query. Raises `TrimqError` unless all replica groups respond, since any may have the oldest
+        time.
+        """
         if failures := await self._query_all(deadline_for(self._instance.default_timeout)):
             raise failures[0]
         await self._notify()
 
     async def run(self) -> None:
-        """Follow the topics until cancelled."""
+        """Poll for matching topics until cancelled."""
         logged = False
         while True:
             await anyio.sleep(POLL_INTERVAL_S)
@@ -79,13 +81,15 @@ class Wildcards:
             except TrimqError as error:
                 failures = [error]
             if failures and not logged:
-                log.warning("new topics are not seen now", extra={"group": self._options.group, "error": failures[0]})
+                log.warning(
+                    "cannot check for new matching topics", extra={"group": self._options.group, "error": failures[0]}
+                )
             logged = bool(failures)
 
     async def _query_all(self, deadline: float) -> list[TrimqError]:
         groups = (await self._instance.namesrv.cluster()).brokerAddrTable
         if not groups:
-            raise NoRoute("no broker is known, so none can say which topics match", advice="start the brokers")
+            raise NoRoute("cannot match topic patterns: no broker is registered", advice="start the brokers")
         failures: list[TrimqError] = []
 
         async def invoke(group: str) -> None:
@@ -111,7 +115,10 @@ class Wildcards:
         }
         response = await self._instance.call(group, Command(code=RequestCode.MATCH_TOPICS, ext=ext), deadline=deadline)
         if response.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-            raise BadRequest(f"{group} knows no patterns such as {pattern!r}", advice="upgrade it, or name the topics")
+            raise BadRequest(
+                f"replica group {group} does not support topic patterns such as {pattern!r}",
+                advice="upgrade it, or name the topics",
+            )
         if response.code != ResponseCode.SUCCESS:
             raise refusal(response, group)
         since_ms = int(response.ext["since"])
