@@ -1,10 +1,11 @@
-"""The optional compiled modules, and where the servers are installed.
+"""Builds the optional compiled modules, and relocates the server packages.
 
-The compiled modules are built where there is a compiler, and left out with a warning where there is none.
-`TRIMQ_PURE=1` leaves them out on purpose: that wheel serves every machine.
+Without a compiler, the compiled modules are skipped with a warning. `TRIMQ_PURE=1` skips them deliberately, for a wheel
+that works on every platform.
 
-A wheel has `broker`, `namesrv` and `raft` in `trimq/_servers`, so that no other distribution's folders are overwritten
-(`trimq/servers.py` finds them). Its `.pth` file installs `trimq/server_finder.py`, for `python -m broker`.
+A wheel has `broker`, `namesrv` and `raft` in `trimq/_servers`, so that they cannot overwrite another distribution's
+packages (`trimq/servers.py` finds them). Its `.pth` file installs the import hook in `trimq/server_finder.py`, for
+`python -m broker`.
 """
 
 import os
@@ -20,7 +21,7 @@ SERVERS = ("broker", "namesrv", "raft")
 
 
 def record_commit(root: Path) -> None:
-    """Write the commit into a copy of the package. `TRIMQ_COMMIT` supplies it where there is no repository."""
+    """Write the commit hash into a copy of the package. Outside a repository, set `TRIMQ_COMMIT`."""
     commit = os.environ.get("TRIMQ_COMMIT") or runpy.run_path("trimq/version.py")["commit"]()
     stamp = root / "trimq" / "_commit.txt"
     stamp.unlink(missing_ok=True)  # in an sdist's tree it is a hard link to the checkout's file
@@ -34,17 +35,17 @@ class Sdist(sdist):
 
 
 class Build(build):
-    """`build`, and then the servers move. An editable installation does not come here."""
+    """A `build` that also moves the servers into `trimq/_servers`. Editable installs do not run it."""
 
     def run(self) -> None:
         root = Path(self.build_lib)
         shutil.rmtree(root, ignore_errors=True)
         super().run()
         record_commit(root)
-        home = root / "trimq" / "_servers"
-        home.mkdir()
+        directory = root / "trimq" / "_servers"
+        directory.mkdir()
         for name in SERVERS:
-            (root / name).rename(home / name)
+            (root / name).rename(directory / name)
         shutil.copy(root / "trimq" / "server_finder.py", root / "_trimq_server_finder.py")
         hook = "import _trimq_server_finder; _trimq_server_finder.install()\n"
         (root / "trimq-servers.pth").write_text(hook, encoding="ascii")

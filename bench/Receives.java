@@ -67,7 +67,7 @@ public class Receives {
             .getProcessCpuTime();
     }
 
-    /** Each line of the input is a run: threads, messages in the backlog, seconds. It gets one line of output. */
+    /** Each input line (threads, messages in the backlog, seconds) starts a run, which prints one line. */
     public static void main(String[] args) throws Exception {
         PrintStream output = System.out;
         System.setOut(System.err);

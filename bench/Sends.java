@@ -124,7 +124,7 @@ public class Sends {
             .getProcessCpuTime();
     }
 
-    /** Each line of the input is a run: variant, topic, threads, body bytes, seconds. It gets one line of output. */
+    /** Each input line (variant, topic, threads, body bytes, seconds) starts a run, which prints one line. */
     public static void main(String[] args) throws Exception {
         PrintStream output = System.out;
         System.setOut(System.err);

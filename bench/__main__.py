@@ -1,4 +1,4 @@
-"""`bench/run.sh`: measure trimq and other brokers on this machine, side by side, and write docs/performance.md."""
+"""`bench/run.sh`: benchmark trimq and other brokers side by side on this machine, and update docs/performance.md."""
 
 from __future__ import annotations
 
@@ -22,13 +22,24 @@ _COMPARED = ("1 KiB, 256 in flight", "1 KiB, one by one")
 
 
 @click.command()
-@click.option("--all", "everything", is_flag=True, help="Every row, written to docs/performance.md.")
-@click.option("--row", multiple=True, metavar="WORDS", help="Only rows whose load has these words.")
-@click.option("--peer", multiple=True, metavar="WORDS", help="Only rows beside a broker whose name has these words.")
-@click.option("--scale", "at_scale", is_flag=True, help="Memory and latency with a large backlog; part of --all.")
-@click.option("--compare", nargs=2, metavar="A B", help="Two commits (`.`: the working tree), or settings key=value.")
+@click.option("--all", "everything", is_flag=True, help="Run every row and update docs/performance.md.")
+@click.option("--row", multiple=True, metavar="WORDS", help="Run only rows whose load name contains WORDS.")
+@click.option(
+    "--peer", multiple=True, metavar="WORDS", help="Run only rows that compare with a broker whose name contains WORDS."
+)
+@click.option(
+    "--scale", "at_scale", is_flag=True, help="Measure memory and latency with a large backlog. Included in --all."
+)
+@click.option(
+    "--compare",
+    nargs=2,
+    metavar="A B",
+    help="Compare two commits (`.` is the working tree), or two settings as key=value.",
+)
 @click.option("--rounds", type=click.IntRange(1), default=7, show_default=True)
-@click.option("--seconds", type=click.FloatRange(0.2), default=2.5, show_default=True, help="Of each load.")
+@click.option(
+    "--seconds", type=click.FloatRange(0.2), default=2.5, show_default=True, help="Duration of each run of a load."
+)
 def main(
     everything: bool,
     row: tuple[str, ...],
@@ -38,8 +49,8 @@ def main(
     rounds: int,
     seconds: float,
 ) -> None:
-    """Print every row with its figures, ratio and verdict."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that every server is stopped on the way out
+    """Run the benchmarks, and print each row's results, its ratio and whether it meets its goal."""
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that cleanup code stops every server
     if compare:
         brokers = {f"{side}: {text}": comparing.broker(text) for side, text in zip("AB", compare, strict=True)}
         loads = [load for load in LOADS if _has(load, row)] if row else _COMPARED
@@ -49,10 +60,10 @@ def main(
         click.echo(_measure_scale(_facts()))
         return
     if not (everything or row or peer):
-        raise click.UsageError("give --all, --row, --peer, --scale or --compare")
+        raise click.UsageError("pass --all, --row, --peer, --scale or --compare")
     goals = [goal for goal in GOALS if _has(goal.load, row) and _has(goal.peer, peer)]
     if not goals:
-        raise click.UsageError(f"no such row; loads: {'; '.join(LOADS)}; brokers: {'; '.join(BROKERS)}")
+        raise click.UsageError(f"no row matches; loads: {'; '.join(LOADS)}; brokers: {'; '.join(BROKERS)}")
     facts = _facts()
     results = {}
     for together in dict.fromkeys(goal.brokers for goal in goals):
@@ -85,7 +96,7 @@ def _measure(together: tuple[str, ...], goals: list[Goal], rounds: int, seconds:
 
 
 def _facts() -> str:
-    """When, what and where; read before the load begins."""
+    """Describe the date, commit and machine. Call this before the benchmark, because it reads the load average."""
     now = datetime.now(UTC)
     commit = subprocess.run(["git", "describe", "--always", "--dirty"], cwd=ROOT, capture_output=True, text=True).stdout
     models = [line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("model name")]

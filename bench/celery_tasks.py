@@ -1,6 +1,7 @@
-"""Celery's empty tasks a second with `acks_late`: threads send them, and a prefork worker runs them meanwhile.
+"""Celery throughput for empty tasks with `acks_late`. Threads send the tasks while a prefork worker runs them.
 
-Every send is confirmed, and the worker has Celery's default prefetch. Worker and sender are processes of this module.
+Every send is confirmed, and the worker uses Celery's default prefetch. The worker and the sender each run this module
+in their own process.
 """
 
 from __future__ import annotations
@@ -53,7 +54,7 @@ def _work(url: str, done: str) -> None:
 
     app.task(name="empty")(empty)
     quiet = ["--without-gossip", "--without-mingle", "--without-heartbeat"]
-    app.send_task("empty")  # tells that the worker is ready
+    app.send_task("empty")  # signals that the worker is ready
     app.worker_main(["--quiet", "worker", "--concurrency", str(PROCESSES), *quiet])
 
 
@@ -62,7 +63,7 @@ def _cpu_s(worker: psutil.Process) -> float:
 
 
 def _send(url: str, done: Path, worker: psutil.Process, seconds: float) -> dict[str, float]:
-    """Send for half of the time; the clock stops when the last task has run."""
+    """Send for half of `seconds`, and measure until the last task has run."""
     app = _app(url)
 
     def send_until(end: float) -> int:
@@ -91,7 +92,7 @@ def _send(url: str, done: Path, worker: psutil.Process, seconds: float) -> dict[
 
 @contextmanager
 def open_worker(url: str) -> Iterator[list[object]]:
-    """A running worker. Yields the sender's module and arguments, but for the seconds."""
+    """Start a worker. Yield the sender's module and arguments, to which the caller appends the duration."""
     with tempfile.TemporaryDirectory(prefix="trimq-bench-") as folder:
         done, running = Path(folder) / "done", Processes(Path(folder))
         done.touch()

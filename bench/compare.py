@@ -1,7 +1,7 @@
-"""Two states of trimq, pair by pair: `bench/run.sh --compare main .`, `--compare key=1 key=2`.
+"""A/B comparison of two trimq versions or settings: `bench/run.sh --compare main .`, `--compare key=1 key=2`.
 
-Both clusters run side by side and take the same loads in turn; the harness, the client and the interpreter are the same
-for both, only the servers' code or configuration differs.
+Both clusters run at the same time and receive each load in turn. The harness, client and interpreter are the same for
+both, and only the servers' code or configuration differs.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ __all__ = ["broker", "table"]
 
 
 def broker(text: str) -> Open:
-    """`.` is the working tree, `key=value,key=value` the same with these settings, everything else a commit."""
+    """Return an opener for `.` (the working tree), `key=value,...` (the same with these settings), or a commit."""
     if text == ".":
         return opener("the working tree")
     if "=" in text:
@@ -32,15 +32,15 @@ def broker(text: str) -> Open:
 
 
 def _installed(revision: str) -> Path:
-    """A folder with that commit's packages, compiled as an installation is. Raises click.UsageError."""
+    """Install and compile a commit, and return its directory. Raise click.UsageError for an unknown revision."""
     declared = subprocess.run(
         ["git", "rev-parse", "--verify", "--quiet", f"{revision}^{{commit}}"], cwd=ROOT, capture_output=True, text=True
     )
     if declared.returncode != 0:
-        raise click.UsageError(f"{revision!r} is neither a commit, `.`, nor a setting key=value")
+        raise click.UsageError(f"{revision!r} is not a commit, `.` or a key=value setting")
     commit = declared.stdout.strip()
-    home = ROOT / ".bench" / "commits" / commit[:12]
-    if not home.exists():
+    directory = ROOT / ".bench" / "commits" / commit[:12]
+    if not directory.exists():
         with tempfile.TemporaryDirectory() as folder:
             tree, made = Path(folder) / "tree", Path(folder) / "made"
             tree.mkdir()
@@ -48,19 +48,19 @@ def _installed(revision: str) -> Path:
             subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
             pip = [sys.executable, "-m", "pip", "install", "-qq", "--disable-pip-version-check", "--no-deps"]
             subprocess.run([*pip, "--target", made, tree], check=True)
-            home.parent.mkdir(parents=True, exist_ok=True)
-            made.rename(home)
-    # An installation keeps the servers inside `trimq`. Without these links, those of the working tree would run.
-    for server in (home / "trimq" / "_servers").glob("*"):
-        if not (home / server.name).exists():
-            (home / server.name).symlink_to(server.relative_to(home))
-    return home
+            directory.parent.mkdir(parents=True, exist_ok=True)
+            made.rename(directory)
+    # An installed package keeps the servers inside `trimq`. Without these links, the working tree's servers would run.
+    for server in (directory / "trimq" / "_servers").glob("*"):
+        if not (directory / server.name).exists():
+            (directory / server.name).symlink_to(server.relative_to(directory))
+    return directory
 
 
 def table(names: Sequence[str], found: SideBySide) -> str:
-    """B ÷ A, the median of the rounds: rates, and processor time of all nodes a message."""
-    heads = [*names, "B ÷ A", "lowest", "highest", "processor time"]
-    lines = [["messages a second", *heads]]
+    """Format the median B ÷ A ratios of throughput and of server CPU time per message."""
+    heads = [*names, "B ÷ A", "lowest", "highest", "CPU time"]
+    lines = [["messages per second", *heads]]
     for load, rounds in found.rounds.items():
         rates = [median(figure.per_second for figure in figures) for figures in zip(*rounds, strict=True)]
         ratios = [b.per_second / a.per_second for a, b in rounds]

@@ -1,6 +1,6 @@
-"""What 20 browsers at the console cost: `python -m bench.console cpu` and `python -m bench.console memory`.
+"""Measure the cost of 20 browsers using the console: `python -m bench.console cpu` or `python -m bench.console memory`.
 
-Three nodes, the console and the readers are processes of their own. The readers are spread over all pages.
+The three nodes, the console and the simulated browsers run in separate processes. The browsers cycle through all pages.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ PAGES: tuple[tuple[str, dict[str, str]], ...] = (
     ("history", {"kind": "topic", "name": "bench"}),
 )
 VISIT_S = 120.0
-"""After so long a reader connects anew, for the next page."""
+"""Time after which a reader reconnects and opens the next page."""
 
 
 @click.group(help=__doc__)
@@ -46,7 +46,10 @@ def main() -> None: ...
 @main.command(hidden=True)
 @click.argument("url")
 def readers(url: str) -> None:
-    """Print a line and begin, so that each page's first reading is measured. A console that falls silent ends it."""
+    """Run the simulated browsers. Prints its ready line first, so that the initial page loads are measured.
+
+    Exits if the console stops responding.
+    """
     click.echo("reading")
 
     async def read(number: int) -> None:
@@ -72,20 +75,20 @@ def readers(url: str) -> None:
 
 @contextmanager
 def _process(*words: str) -> Iterator[tuple[int, str]]:
-    """A module that runs as long as the block: its pid and first line."""
+    """Run a module for the duration of the block. Yield its pid and its first line of output."""
     with subprocess.Popen([sys.executable, "-m", *words], cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
             yield process.pid, process.stdout.readline()
             if process.poll() is not None:
-                raise click.ClickException(f"{' '.join(words)} ended early: the run proves nothing")
+                raise click.ClickException(f"{' '.join(words)} exited early, so the run is invalid")
         finally:
             process.kill()
 
 
 @contextmanager
 def _watched(peer: Trimq) -> Iterator[int]:
-    """The console with its readers; its pid."""
+    """Run the console and its readers, and yield the console's pid."""
     with (
         _process("trimq.cli", "console", "--port", "0", "-n", peer.cluster.namesrv_address) as (pid, line),
         _process("bench.console", "readers", line.split()[1]),
@@ -95,16 +98,19 @@ def _watched(peer: Trimq) -> Iterator[int]:
 
 @contextmanager
 def _cluster() -> Iterator[Trimq]:
-    """With a topic and a group that has read it. Old messages go, so that the log stops growing."""
+    """Yield a cluster with a topic and a consumer group. A short retention keeps the log from growing."""
     keys = {"fileReservedSeconds": "60", "mappedFileSizeCommitLog": str(64 << 20)}
-    with tempfile.TemporaryDirectory(prefix="trimq-bench-") as home, opener(extra=keys)(Path(home) / "0") as peer:
+    with (
+        tempfile.TemporaryDirectory(prefix="trimq-bench-") as directory,
+        opener(extra=keys)(Path(directory) / "0") as peer,
+    ):
         assert isinstance(peer, Trimq)
         trio.run(_paced, peer, 50, 2.0)
         yield peer
 
 
 async def _paced(peer: Trimq, rate: int, seconds: float, skip: bool = False) -> None:
-    """Send `rate` messages of 1 KiB a second, and consume them; `skip`: but not those before."""
+    """Send and consume `rate` messages of 1 KiB per second. With `skip`, skip the existing backlog first."""
     async with trimq.connect(peer.cluster.namesrv_address) as mq, trio.open_nursery() as nursery:
 
         async def consume() -> None:
@@ -127,9 +133,9 @@ async def _paced(peer: Trimq, rate: int, seconds: float, skip: bool = False) -> 
 
 @main.command()
 @click.option("--rounds", default=10, show_default=True)
-@click.option("--seconds", default=6.0, show_default=True, help="Of each half of a round.")
+@click.option("--seconds", default=6.0, show_default=True, help="Duration of each half of a round.")
 def cpu(rounds: int, seconds: float) -> None:
-    """The brokers' processor time a message under full load, in turn without a console and with one that is read."""
+    """Compare the brokers' CPU time per message under full load, with and without a console in use."""
     ratios = []
     with _cluster() as peer:
         take(peer, Load(), seconds)
@@ -146,9 +152,9 @@ def cpu(rounds: int, seconds: float) -> None:
 
 @main.command()
 @click.option("--minutes", default=60, show_default=True, type=click.IntRange(4))
-@click.option("--rate", default=200, show_default=True, help="Messages a second.")
+@click.option("--rate", default=200, show_default=True, help="Messages per second.")
 def memory(minutes: int, rate: int) -> None:
-    """Resident MiB of console and brokers, minute by minute, after a burst that fills the brokers' caches."""
+    """Print the resident MiB of the console and brokers every minute, after a burst that fills the brokers' caches."""
     with _cluster() as peer, _watched(peer) as console:
         drive(*peer.sends(16, batch=32), window=16, messages=HOT_UNITS)
         drive(*peer.sends(1024), window=64, messages=2 * RECENT_BYTES // 1024)

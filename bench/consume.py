@@ -1,8 +1,8 @@
 """Consumes a backlog with each broker's Python client, under asyncio: `python -m bench.consume KIND trimq|nats ...`.
 
-Every run is a new consumer group that reads the backlog from its start, parses each body and acknowledges each message.
-The clock starts at the first message, and stops when the broker has confirmed all acknowledgements. Prints one JSON
-object. The kind `fill` writes the backlog.
+Each run uses a new consumer group, which reads the backlog from the start, parses each body and acknowledges each
+message. Timing starts at the first message, and stops when the broker has confirmed all acknowledgements. The result is
+printed as one JSON object. The kind `fill` writes the backlog.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ FETCH = 256
 
 
 def job(number: int) -> bytes:
-    """A JSON document of `BODY_BYTES`."""
+    """Return a JSON document of `BODY_BYTES` bytes."""
     head = f'{{"id": {number}, "customer": "c{number % 1000}", "amount": 12.5, "paid": true, "note": "'
     return f'{head:x<{BODY_BYTES - 2}}"}}'.encode()
 
 
 class Meter:
-    """Counts handled messages, and says when the run is over."""
+    """Counts handled messages, and signals the end of the run."""
 
     def __init__(self, seconds: float) -> None:
         self.count = 0
@@ -82,7 +82,7 @@ async def consume_trimq(args: argparse.Namespace) -> None:
                 await consumer.commit()
             meter.show()
         if (left := (await client.admin.lag(args.group)).messages) < BACKLOG - meter.count:
-            raise RuntimeError(f"{meter.count} messages were handled, but only {left} are left")
+            raise RuntimeError(f"handled {meter.count} messages, but the remaining lag is only {left}")
 
 
 async def fill_nats(args: argparse.Namespace) -> None:

@@ -1,7 +1,7 @@
-"""The table of docs/performance.md: what is compared with what, what it should reach, and what it reached.
+"""The table in docs/performance.md: the comparisons, their goals, and the formatting of their results.
 
-A ratio is trimq's figure ÷ the other broker's, round by round; the median of them counts, so that what slows the
-machine slows both sides.
+Each round yields a ratio, trimq's result ÷ the other broker's, and the table reports their median. Noise that slows the
+whole machine therefore cancels out.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ BROKERS: Mapping[str, Open] = {
 class Goal:
     load: str
     peer: str = ""
-    """Empty: trimq's own figure is held against the goal."""
+    """The broker to compare with. If empty, the goal applies to trimq's absolute result."""
     bound: float | None = None
     stretch: float | None = None
     figure: str = "per_second"
-    """Of `Figure`. Rates should reach the bound, times should stay below it."""
+    """The `Figure` attribute to compare. `bound` is a minimum for rates and a maximum for times."""
     ours: str = "trimq"
 
     @property
     def brokers(self) -> tuple[str, ...]:
-        """Those that run side by side."""
+        """The brokers that run side by side for this goal."""
         return (self.ours, self.peer) if self.peer else (self.ours,)
 
     def of(self, figure: Figure) -> float:
@@ -60,7 +60,7 @@ class Goal:
 
 
 Results = Mapping[tuple[str, ...], SideBySide]
-"""By the brokers that ran together."""
+"""Results, keyed by the brokers that ran together."""
 
 _W256, _SMALL, _ONE, _PULL = "1 KiB, 256 in flight", "100 B, 256 in flight", "1 KiB, one by one", "pull 32 × 1 KiB"
 _LIBRARY = "library, 1 KiB, 256 in flight"
@@ -145,7 +145,7 @@ def _line(goal: Goal, found: SideBySide | None) -> list[str]:
     rounds = found.rounds.get(goal.load) if found else None
     if not rounds:
         why = found.failed.get(goal.load) if found else None
-        return [*head, "–", "–", "–", f"not measured: {why or 'not asked for'}", bounds or "–", "–"]
+        return [*head, "–", "–", "–", f"not measured: {why or 'not requested'}", bounds or "–", "–"]
     columns = [[goal.of(figure) for figure in figures] for figures in zip(*rounds, strict=True)]
     ratios = [first / second for first, second in zip(*columns, strict=True)] if goal.peer else columns[0]
     value = median(ratios)
@@ -157,20 +157,20 @@ def _line(goal: Goal, found: SideBySide | None) -> list[str]:
         f"**{value:.2f}**" if goal.peer else "–",
         f"{_number(min(ratios))} to {_number(max(ratios))}",
         bounds or "–",
-        verdict + (", and the further one" if goal.reached(value, goal.stretch) else ""),
+        verdict + (", stretch goal too" if goal.reached(value, goal.stretch) else ""),
     ]
 
 
 def table(goals: Sequence[Goal], results: Results, *, verdicts: bool = True) -> str:
-    """Every row with its figures and ratio, in Markdown; with `verdicts` also its goal, and whether that is met."""
-    head = ["load", "beside", "trimq", "other", "ratio", "lowest to highest", "goal (further goal)", "verdict"]
+    """Format the results as a Markdown table. With `verdicts`, include each row's goal and whether it is met."""
+    head = ["load", "beside", "trimq", "other", "ratio", "lowest to highest", "goal (stretch goal)", "verdict"]
     rule = ["---", "---", "---:", "---:", "---:", "---:", "---", "---"]
     lines = [head, rule, *(_line(goal, results.get(goal.brokers)) for goal in goals)]
     return "\n".join(f"| {' | '.join(line if verdicts else line[:-2])} |" for line in lines)
 
 
 def publish(path: Path, text: str, section: str = "figures") -> None:
-    """Replace what stands between the marks of a section."""
+    """Replace the text between a section's begin and end markers."""
     begin, end = f"<!-- {section} begin -->", f"<!-- {section} end -->"
     before, _, rest = path.read_text().partition(begin)
     _, found, after = rest.partition(end)

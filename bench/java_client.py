@@ -1,4 +1,4 @@
-"""Apache's Java clients (`Sends.java`, `Receives.java`): one JVM per broker, kept between runs to stay warm."""
+"""Runs Apache's Java clients (`Sends.java`, `Receives.java`), in one JVM per broker that stays warm between runs."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ _LIBRARIES = {"Sends.java": "rocketmq-client", "Receives.java": "rocketmq-client
 _ENDS_S = 90.0
 
 JavaRun = Callable[[Sequence[object], float], dict[str, float]]
-"""From the program's parameters and the seconds to the figures of a run. Raises Refused."""
+"""Runs the program with the given parameters and duration, and returns its results. Raises Refused."""
 
 
 @contextmanager
 def open_java_client(program: str, *arguments: str) -> Iterator[JavaRun]:
-    """Raises NotToBeHad."""
-    with tempfile.TemporaryDirectory(prefix="trimq-bench-java-") as home, open(f"{home}/errors", "w+") as errors:
-        options = ["-Xms512m", "-Xmx512m", f"-Duser.home={home}"]
+    """Start a JVM for `program`, and yield a function that performs one run. May raise NotToBeHad."""
+    with (
+        tempfile.TemporaryDirectory(prefix="trimq-bench-java-") as directory,
+        open(f"{directory}/errors", "w+") as errors,
+    ):
+        options = ["-Xms512m", "-Xmx512m", f"-Duser.home={directory}"]
         command = java(_LIBRARIES[program], options, Path(__file__).with_name(program), *arguments)
         pipe = subprocess.PIPE
         with subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=errors, bufsize=0) as process:
@@ -38,7 +41,7 @@ def open_java_client(program: str, *arguments: str) -> Iterator[JavaRun]:
                 process.stdin.write(f"{' '.join(map(str, parameters))} {seconds}\n".encode())
                 if not select.select([process.stdout], [], [], seconds + _ENDS_S)[0]:
                     process.kill()
-                    raise Refused(f"the Java client did not end within {_ENDS_S:g} s of its time")
+                    raise Refused(f"the Java client exceeded its run time by more than {_ENDS_S:g} s")
                 line = process.stdout.readline().decode()
                 if not line.startswith("{"):
                     raise Refused(f"the Java client failed: {line or Path(errors.name).read_text()[-300:]}")

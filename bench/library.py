@@ -1,6 +1,6 @@
-"""Each broker's Python client under the same load: `python -m bench.library trimq|nats|kafka ADDRESS ...`.
+"""Runs the same send load with each broker's Python client: `python -m bench.library trimq|nats|kafka ADDRESS ...`.
 
-A process of its own, as an application is. Prints one JSON object.
+It runs in its own process, as an application would, and prints one JSON object.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _WARM_UP_SHARE = 0.25
 
 
 class Waits:
-    """How long each message waited for its acknowledgement, of those that began (or were due) after the warm-up."""
+    """The acknowledgement latencies of the messages sent (or due) after the warm-up."""
 
     def __init__(self, seconds: float) -> None:
         self.begin = monotonic()
@@ -48,7 +48,7 @@ class Waits:
 
 
 async def run(args: argparse.Namespace, send: Send) -> None:
-    await send()  # connects, and asks who leads
+    await send()  # connects and finds the leader
     waits = Waits(args.seconds)
 
     async def closed() -> None:
@@ -73,7 +73,7 @@ async def run(args: argparse.Namespace, send: Send) -> None:
 
 
 async def trimq(args: argparse.Namespace) -> None:
-    """To one queue, as the others have one stream and one partition."""
+    """Send to one queue, to match the other brokers' single stream or partition."""
     import trimq
 
     body = bytes(args.body)
@@ -83,7 +83,7 @@ async def trimq(args: argparse.Namespace) -> None:
 
 
 async def trimq_application(args: argparse.Namespace) -> None:
-    """`mq.send` with a tag and a key, to whichever queue it chooses."""
+    """Send with `mq.send`, with a tag and a key, and let the client choose the queue."""
     import trimq
 
     body, numbers = bytes(args.body), count()
@@ -102,7 +102,7 @@ async def nats(args: argparse.Namespace) -> None:
 
 
 def kafka(args: argparse.Namespace) -> None:
-    """librdkafka has no coroutines; this is the closed loop of `run`. Its settings are its own defaults."""
+    """Run the closed loop of `run` with callbacks, because librdkafka has no coroutines. Uses its default settings."""
     from confluent_kafka import KafkaError, Message, Producer
 
     producer = Producer({"bootstrap.servers": args.address})

@@ -1,4 +1,4 @@
-"""What brokers are put under, and how figures are taken: the same load for any of them, in turn, side by side."""
+"""The benchmark loads, and the harness that applies each load to several brokers in turn."""
 
 from __future__ import annotations
 
@@ -32,9 +32,10 @@ _TRIES = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Load:
-    """`library`, `pop` and `subscribe` use a broker's own Python client, `java` and `receive` Apache's clients.
+    """One workload.
 
-    The other kinds use the thin client.
+    The kinds `library`, `pop` and `subscribe` use each broker's own Python client, `java` and `receive` use Apache's
+    clients, and `celery` uses Celery. The other kinds use the thin client.
     """
 
     kind: str = "send"
@@ -42,9 +43,9 @@ class Load:
     window: int = 256
     batch: int = 1
     rate: float = 0.0
-    """Messages a second at fixed times, whatever became of those before; 0: `window` in flight at any time."""
+    """Messages per second, in an open loop. 0 means a closed loop with `window` messages in flight."""
     variant: str = ""
-    """Of `java`: see `Sends.java`. Of `library`: anything makes trimq's client send as an application does."""
+    """For `java`, see `Sends.java`. For `library`, any value makes trimq's client send as an application does."""
 
     @property
     def topic(self) -> str:
@@ -80,9 +81,9 @@ class Figure:
     p50_ms: float
     p99_ms: float
     cpu_ms: Mapping[str, float]
-    """Processor time a message, by node."""
+    """CPU time per message, by node."""
     client_cpu_ms: float = 0.0
-    """The same for the client; 0 where it is not measured."""
+    """The client's CPU time per message, or 0 if it is not measured."""
 
     @property
     def nodes_cpu_ms(self) -> float:
@@ -92,11 +93,11 @@ class Figure:
         nodes = " + ".join(f"{each * 1e3:,.0f}" for each in self.cpu_ms.values())
         times = f", p50 {self.p50_ms:.2f} ms, p99 {self.p99_ms:.2f} ms" if self.p99_ms else ""
         client = f", client {self.client_cpu_ms * 1e3:,.0f} µs" if self.client_cpu_ms else ""
-        return f"{self.per_second:,.0f}/s{times}, processor time {nodes} µs a message{client}"
+        return f"{self.per_second:,.0f}/s{times}, CPU {nodes} µs per message{client}"
 
 
 def take(peer: Peer, load: Load, seconds: float) -> Figure:
-    """Raises Refused for a run that failed, OSError."""
+    """Run one load against one broker and return the result. Raise Refused or OSError if the run fails."""
     if load.kind == "library":
         arguments = _library_arguments(peer, load, seconds)
         before = _cpu_s(peer)
@@ -185,12 +186,12 @@ def _library_arguments(peer: Peer, load: Load, seconds: float) -> list[object]:
 
 
 def _run_client(words: Sequence[object], seconds: float) -> dict[str, float]:
-    """Run a module in a process of its own; returns the JSON object that it prints."""
+    """Run a module in a subprocess, and return the JSON object that it prints."""
     line = [sys.executable, "-m", *map(str, words)]
     try:
         done = subprocess.run(line, cwd=ROOT, capture_output=True, text=True, timeout=seconds + _CLIENT_ENDS_S)
     except subprocess.TimeoutExpired:
-        raise Refused(f"the client did not end within {_CLIENT_ENDS_S:g} s of its time") from None
+        raise Refused(f"the client exceeded its run time by more than {_CLIENT_ENDS_S:g} s") from None
     if done.returncode != 0:
         raise Refused(f"the client failed: {' '.join(done.stderr.split())[-300:]}")
     found: dict[str, float] = json.loads(done.stdout.splitlines()[-1])
@@ -202,25 +203,25 @@ _FAILURES = (NotToBeHad, Refused, OSError, ClusterError, TrimqError, subprocess.
 
 @dataclass(slots=True)
 class SideBySide:
-    """What brokers reached that ran at the same time."""
+    """The results of brokers that ran at the same time."""
 
     about: list[str] = field(default_factory=list)
     rounds: dict[str, list[tuple[Figure, ...]]] = field(default_factory=dict)
-    """By load, for each round the figures of the brokers in their order, taken within seconds of each other."""
+    """For each load and round, the brokers' results in order. They were measured within seconds of each other."""
     failed: dict[str, str] = field(default_factory=dict)
-    """By load, why it has no figures; all of them when a broker did not start."""
+    """The error of each load without results. If a broker did not start, all loads are listed."""
 
 
 def side_by_side(brokers: Mapping[str, Open], loads: Sequence[str], *, rounds: int, seconds: float) -> SideBySide:
-    """Start the brokers, warm them up, then let them take each load in turn, in an order that turns with the round."""
+    """Start and warm up the brokers, then apply each load to each in turn, reversing the order every round."""
     found = SideBySide()
     try:
         with (
-            tempfile.TemporaryDirectory(prefix="trimq-bench-", ignore_cleanup_errors=True) as home,
+            tempfile.TemporaryDirectory(prefix="trimq-bench-", ignore_cleanup_errors=True) as directory,
             ExitStack() as stack,
         ):
             peers = {
-                name: stack.enter_context(opens(Path(home) / str(at)))
+                name: stack.enter_context(opens(Path(directory) / str(at)))
                 for at, (name, opens) in enumerate(brokers.items())
             }
             for peer in peers.values():
@@ -231,12 +232,12 @@ def side_by_side(brokers: Mapping[str, Open], loads: Sequence[str], *, rounds: i
                     if load not in found.failed:
                         _round(peers, load, at, seconds, found)
     except _FAILURES as why:
-        found.failed |= dict.fromkeys((load for load in loads if load not in found.rounds), _said(why))
+        found.failed |= dict.fromkeys((load for load in loads if load not in found.rounds), _error_text(why))
     return found
 
 
 def _round(peers: Mapping[str, Peer], load: str, at: int, seconds: float, found: SideBySide) -> None:
-    """Round 0 is the warm-up."""
+    """Run round `at` of one load on every broker. Round 0 is the warm-up."""
     figures = {}
     for name in list(peers)[:: 1 if at % 2 else -1]:
         jit_s = java_client.WARM_UP_S if LOADS[load].kind in ("java", "receive") else 0
@@ -248,15 +249,15 @@ def _round(peers: Mapping[str, Peer], load: str, at: int, seconds: float, found:
                 figures[name] = take(peers[name], LOADS[load], seconds)
                 print(f"  {at or 'warm-up'}  {load}: {name} {figures[name]}", file=sys.stderr)
             except _FAILURES as why:
-                print(f"  {at or 'warm-up'}  {load}: {name} {_said(why)}", file=sys.stderr)
+                print(f"  {at or 'warm-up'}  {load}: {name} {_error_text(why)}", file=sys.stderr)
                 failures += 1
                 if failures == _TRIES:
-                    found.failed[load] = f"{name}: {_said(why)}"
+                    found.failed[load] = f"{name}: {_error_text(why)}"
                     found.rounds.pop(load, None)
                     return
     if at:
         found.rounds.setdefault(load, []).append(tuple(figures[name] for name in peers))
 
 
-def _said(why: BaseException) -> str:
+def _error_text(why: BaseException) -> str:
     return " ".join(str(why).split())[:300] or type(why).__name__

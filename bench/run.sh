@@ -2,24 +2,24 @@
 # Measure trimq and other brokers on this machine, side by side.
 #
 #   bench/run.sh --all                  every row, written to docs/performance.md
-#   bench/run.sh --row "one by one"     some rows;  --peer NATS: those beside one broker
-#   bench/run.sh --peer trimq           what accounts, TLS and a missing compiler cost
+#   bench/run.sh --row "one by one"     matching rows; --peer NATS selects those that compare with one broker
+#   bench/run.sh --peer trimq           the cost of accounts, TLS and running without the compiled modules
 #   bench/run.sh --scale                memory and latency with a backlog of 10 million messages
 #   bench/run.sh --compare main .       two commits (`.`: the working tree) or two settings key=value
 #
-# RabbitMQ comes from the system's packages (apt install rabbitmq-server), Kafka and RocketMQ need java and mvn.
+# RabbitMQ comes from the system's packages (apt install rabbitmq-server). Kafka and RocketMQ need java and mvn.
 set -eu
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup-venv.sh
 setup_venv dev
 .venv/bin/python -c 'import psutil, nats, confluent_kafka, celery' 2>/dev/null ||
   .venv/bin/python -m pip install -qq --disable-pip-version-check --editable '.[bench]' ||
-  echo "Not every broker's client could be installed; what is missing is left out and named." >&2
+  echo "Some brokers' clients could not be installed. Their rows will be reported as not measured." >&2
 case " $* " in
   *" --compare "* | *" --scale "*) exec .venv/bin/python -m bench "$@" ;;
 esac
 .venv/bin/python -m bench.peers.java
-# The run gets a network of its own in which there is only loopback: RocketMQ listens on every address.
+# RocketMQ listens on all interfaces, so run in a network namespace that has only loopback.
 alone=(unshare --user --map-root-user --net -- sh -c 'ip link set lo up && exec "$@"' -)
 "${alone[@]}" true 2>/dev/null || alone=()
 exec "${alone[@]}" .venv/bin/python -m bench "$@"

@@ -1,7 +1,7 @@
-"""trimq alone with a large backlog: memory, restart time, and the latency of a live consumer beside other work.
+"""Benchmarks trimq with a large backlog: memory, restart time, and a live consumer's latency during other work.
 
-One replica group on three nodes, with default settings except that expired segments are deleted at any hour. Each
-measurement yields rows of the table, and needs the state that the one before it leaves.
+It uses one replica group on three nodes, with default settings except that expired segments are deleted at any hour.
+Each measurement yields rows of the table, and depends on the state left by the previous one.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Row = tuple[str, str]
 BACKLOG = 10_000_000
 _BODY_BYTES = 100
 _LEASE_GROUPS = 13
-"""A consumer group may have 10,000 messages of a queue in flight."""
+"""Several are needed, because a consumer group may have only 10,000 messages per queue in flight."""
 _LIVE_RATE = 500
 _LIVE_S = 10.0
 _DELETED_WITHIN_S = 240.0
@@ -47,11 +47,11 @@ _TIME = Struct(">d")
 
 
 def measure(backlog: int = BACKLOG) -> Iterator[Row]:
-    """Takes about five minutes, and 10 GB of disk. Raises NotToBeHad, Refused."""
-    with tempfile.TemporaryDirectory(prefix="trimq-bench-") as home:
-        yield _idle_standalone(Path(home) / "standalone")
+    """Yield the table's rows. Takes about five minutes and 10 GB of disk. Raises NotToBeHad or Refused."""
+    with tempfile.TemporaryDirectory(prefix="trimq-bench-") as directory:
+        yield _idle_standalone(Path(directory) / "standalone")
         any_hour = ";".join(f"{hour:02}" for hour in range(24))
-        with opener(extra={"deleteWhen": any_hour})(Path(home) / "cluster") as peer:
+        with opener(extra={"deleteWhen": any_hour})(Path(directory) / "cluster") as peer:
             assert isinstance(peer, Trimq)
             yield from _fill(peer, backlog)
             yield _restart(peer)
@@ -62,7 +62,7 @@ def measure(backlog: int = BACKLOG) -> Iterator[Row]:
 
 
 def table(rows: list[Row]) -> str:
-    """In Markdown."""
+    """Format the rows as a Markdown table."""
     return "\n".join(f"| {name} | {result} |" for name, result in [("measurement", "result"), ("---", "---"), *rows])
 
 
@@ -75,11 +75,13 @@ def _leader_memory(peer: Trimq) -> str:
     return _memory(peer.processes()[peer.cluster.nodes[0]])
 
 
-def _idle_standalone(home: Path) -> Row:
-    running, (port,) = Processes(home), free_ports(1)
+def _idle_standalone(directory: Path) -> Row:
+    running, (port,) = Processes(directory), free_ports(1)
     try:
-        running.start("standalone", [sys.executable, "-m", "trimq.cli", "standalone", "--port", port, "--dir", home])
-        until("standalone", lambda: str(port) in (home / "standalone.log").read_text(), running)
+        running.start(
+            "standalone", [sys.executable, "-m", "trimq.cli", "standalone", "--port", port, "--dir", directory]
+        )
+        until("standalone", lambda: str(port) in (directory / "standalone.log").read_text(), running)
         time.sleep(2)
         return "memory of an idle `trimq standalone`", _memory(running.pids()["standalone"])
     finally:
@@ -140,7 +142,7 @@ def _live_latency(peer: Trimq, backlog: int) -> Iterator[Row]:
 
 
 async def _latencies(address: str, work: Callable[[], str]) -> tuple[list[float], str]:
-    """Seconds from when each message was due to its handler, ascending, for as long as `work` runs in a thread."""
+    """Measure end-to-end latency while `work` runs in a thread. Return the sorted seconds and `work`'s result."""
     found: list[float] = []
 
     async def handle(message: trimq.Received) -> None:
@@ -176,7 +178,7 @@ def _evict(directory: Path) -> None:
 
 
 def _read_backlog(peer: Trimq, backlog: int) -> str:
-    """In another process, which does not compete with the live consumer for the interpreter."""
+    """Read the backlog in another process, so as not to compete with the live consumer for the GIL."""
     line = [sys.executable, "-m", "bench.scale", *map(str, peer.leader()), str(backlog // QUEUES)]
     rate = float(subprocess.run(line, cwd=ROOT, check=True, capture_output=True).stdout)
     return f" (it reads {rate:,.0f}/s)"
@@ -219,7 +221,7 @@ async def _wake_long_polls(address: str) -> Row:
 
 
 async def _reroute(peer: Trimq) -> Row:
-    """The calls to the cluster block the event loop on purpose: the client must not learn of the new leader."""
+    """Time a send with a stale route. Blocks the event loop on purpose, so that the client cannot refresh it."""
     cluster, took = peer.cluster, []
     async with trimq.connect(cluster.namesrv_address) as mq:
         for _ in range(5):
@@ -235,7 +237,7 @@ async def _reroute(peer: Trimq) -> Row:
 
 
 def _replace_leader(cluster: LocalCluster) -> str:
-    """Kill the leader and wait for its successor. Returns the killed node."""
+    """Kill the leader, wait for its successor, and return the killed node."""
     status.wait_ready_blocking(cluster)
     victim = status.query(cluster)[cluster.groups[0]].leader
     assert victim is not None

@@ -1,9 +1,11 @@
-"""The thin client: one socket, prebuilt requests, answers only counted. It shows what the *server* can do.
+"""The thin client, which measures the *server*: it sends prebuilt requests on one socket and only counts responses.
 
-Every broker is driven by the same loop; what differs is a `Dialect`, which writes requests and counts what was settled.
-The client takes 0.05 to 0.3 of a core, so the two cores belong to the servers. A closed loop: `window` requests are in
-flight at any time. Latencies are taken first in, first out: exact where a connection is answered in order (all brokers
-here answer one queue's sends so), else right in the sum and smoothed at the edges.
+The same loop drives every broker. A `Dialect` encodes the requests and counts the completed ones. The client uses 0.05
+to 0.3 of a core, which leaves the two cores to the servers.
+
+The loop is closed, with `window` requests in flight at all times. Latencies assume that responses arrive in request
+order, as they do for sends to one queue on all the brokers here. Otherwise the mean is still right, but the tails are
+smoothed.
 """
 
 from __future__ import annotations
@@ -27,33 +29,33 @@ _WARM_UP_SHARE = 0.15
 
 
 class Refused(Exception):
-    """A server answered with an error, closed the connection or fell silent: the run proves nothing."""
+    """The run is invalid, because a server returned an error, closed the connection or timed out."""
 
 
 class Dialect(Protocol):
-    """How one broker is spoken to. Made anew for every run; holds the state of its connection."""
+    """The wire protocol of one broker. Each run creates a new one, which holds the connection's state."""
 
     def hello(self, link: socket.socket) -> None:
-        """Whatever comes before the first request."""
+        """Perform the handshake, if any."""
 
     def requests(self, count: int) -> bytes:
-        """The next `count` requests, ready for the wire."""
+        """Return the next `count` requests, encoded."""
 
     def settled(self, data: bytes) -> tuple[int, int]:
-        """How many requests the bytes just received settle, and how many messages that makes. Raises Refused."""
+        """Parse received bytes, and return the numbers of completed requests and messages. May raise Refused."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
-    """What one run reached."""
+    """The result of one run."""
 
     messages: int
-    """Settled inside the measured time."""
+    """Messages completed during the measured period."""
     seconds: float
     p50_ms: float
     p99_ms: float
     all_messages: int
-    """With the warm-up's: what the processes' CPU time was spent on."""
+    """All messages, including the warm-up. Use this to compute CPU time per message."""
 
     @property
     def per_second(self) -> float:
@@ -61,7 +63,7 @@ class Run:
 
 
 def percentile(ordered: Sequence[float], share: float) -> float:
-    """Of ascending values; NaN when there are none."""
+    """Return a percentile of sorted values, or NaN if there are none."""
     return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else float("nan")
 
 
@@ -74,7 +76,7 @@ def drive(
     messages: int | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> Run:
-    """Keep `window` requests in flight for `seconds`, or until `messages` came. Raises Refused, OSError."""
+    """Keep `window` requests in flight for `seconds`, or until `messages` are done. Raise Refused or OSError."""
     plain = socket.create_connection(address, timeout=_SILENCE_S)
     with plain if tls is None else tls.wrap_socket(plain, server_hostname=address[0]) as link:
         link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -103,7 +105,7 @@ def drive_connections(address: tuple[str, int], dialect: Dialect, *, connections
             link.sendall(own.requests(1))
         while sent:
             if not (ready := poll.poll(_SILENCE_S)):
-                raise Refused(f"silent for {_SILENCE_S:g} s with {len(sent)} requests in flight")
+                raise Refused(f"no response for {_SILENCE_S:g} s; requests in flight: {len(sent)}")
             for fd, _ in ready:
                 link, own = links[fd]
                 if not (data := link.recv(4096)):
@@ -140,9 +142,9 @@ def _loop(link: socket.socket, dialect: Dialect, window: int, seconds: float, wa
         try:
             data = link.recv(_RECEIVE)
         except TimeoutError:
-            raise Refused(f"silent for {_SILENCE_S:g} s with {in_flight} requests in flight") from None
+            raise Refused(f"no response for {_SILENCE_S:g} s; requests in flight: {in_flight}") from None
         if not data:
-            raise Refused(f"the server closed the connection with {in_flight} requests in flight")
+            raise Refused(f"the server closed the connection; requests in flight: {in_flight}")
         done, came = dialect.settled(data)
         now = perf_counter()
         total += came

@@ -1,8 +1,9 @@
 # docker compose -f deploy/compose.yaml up --build
 #
-# Two name servers and a Raft group of three. Programs in this network connect to trimq-namesrv-0.trimq-namesrv:9876, as
+# Two name servers and a Raft group of three. Programs in this network connect to trimq-namesrv-0.trimq-namesrv:9876:
 #   docker compose -f deploy/compose.yaml run --rm broker-0 trimq send orders hello
-# does. From outside, each broker needs a published port, and a brokerIP1 that says it (docs/operations.md, Addresses).
+# For outside clients, each broker needs a published port and a brokerIP1 that they can reach
+# (docs/operations.md, Addresses).
 
 x-common: &common
   image: trimq

@@ -1,4 +1,4 @@
-"""For `mkdocs`: README is the manual's first page, and links to files beside the manual are shown as their names."""
+"""MkDocs hooks: make the README the manual's first page, and render links to files outside the manual as plain text."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ ROOT = Path(__file__).resolve().parents[1]
 LINK = re.compile(r"\[([^\]]*)\]\((?![a-z]+:|#)([^)\s]+)\)")
 
 
-def on_files(files: Any, config: Any) -> Any:  # Any: mkdocs' own
+def on_files(files: Any, config: Any) -> Any:  # Any: MkDocs' types
     for source, page in {"README.md": "index.md", "README.zh.md": "index.zh.md"}.items():
         text = (ROOT / source).read_text("utf-8").replace("](docs/", "](").replace("](README", "](index")
         files.append(File.generated(config, page, content=text))

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `trimq cluster` from a checkout: installs trimq into .venv, and keeps the cluster in .run3.
+# Runs `trimq cluster` from a checkout: installs trimq into .venv, and keeps the cluster in .run3.
 #
 #   deploy/run3.sh [up] [--groups 3] [--dir DIR] [--base-port N] [--flush sync|async] [--no-demo]
 #   deploy/run3.sh down | status [--json] | logs [NODE] | wipe
@@ -11,7 +11,7 @@ here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 python="$here/../.venv/bin/python"
 for argument in "$@"; do
   if [ "$argument" = --help ] || [ "$argument" = -h ]; then
-    # Help installs nothing: all options where trimq is installed, else the lines above.
+    # Don't install for --help. Show the full help if trimq is installed, otherwise the comment above.
     "$python" -m trimq cluster --root "$here/.." "${@/#-h/--help}" 2>/dev/null || sed -n '2,/^set /s/^# \{0,1\}//p' "${BASH_SOURCE[0]}"
     exit 0
   fi

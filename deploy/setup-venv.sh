@@ -1,5 +1,5 @@
-# Sourced by run3.sh and tests/run.sh: makes .venv beside pyproject.toml and installs trimq into it.
-# Needs Python 3.11+ and nothing else; says what to install where even that is not enough.
+# Sourced by run3.sh and tests/run.sh: creates .venv next to pyproject.toml and installs trimq into it.
+# Needs only Python 3.11+. If that Python cannot create a virtual environment, it reports what to install.
 # Usage: setup_venv [dev]      ("dev" adds the tools that the tests need)
 
 find_python() {
@@ -11,7 +11,7 @@ find_python() {
       return 0
     fi
   done
-  echo "trimq needs Python 3.11 or newer; none was found on PATH. Install it, or name it in TRIMQ_PYTHON." >&2
+  echo "trimq needs Python 3.11 or newer; none was found on PATH. Install it, or set TRIMQ_PYTHON to its path." >&2
   return 1
 }
 
@@ -31,19 +31,19 @@ make_venv() {
   fi
 }
 
-# Makes the .venv, or takes the one that is there. That may be the user's own: it is not deleted.
+# Creates .venv, or reuses an existing one. That may be the user's own, so it is never deleted.
 take_venv() {
   local venv=$1 python
   if [ ! -e "$venv" ]; then
     python=$(find_python) || return 1
-    echo "Making .venv with $python ..." >&2
+    echo "Creating .venv with $python ..." >&2
     make_venv "$python" "$venv" || return 1
   elif ! "$venv/bin/python" -c '' 2>/dev/null; then
-    echo "$venv has no Python that runs. Remove that folder, then run this again." >&2
+    echo "$venv has no working Python. Remove that folder, then run this again." >&2
     return 1
   fi
   python=$venv/bin/python
-  "$python" -m pip --version >/dev/null 2>&1 || # `uv venv` makes it without
+  "$python" -m pip --version >/dev/null 2>&1 || # `uv venv` does not install pip
     "$python" -m ensurepip >/dev/null 2>&1 ||
     uv pip install --quiet --python "$python" pip 2>/dev/null || {
     echo "$venv has no pip. Install it there, or remove that folder; then run this again." >&2
@@ -51,14 +51,14 @@ take_venv() {
   }
 }
 
-# What pip does with a wheel it installs, for a checkout: where PYTHONDONTWRITEBYTECODE is set, every start of a node would
-# compile some 300 files (0.4 s of a core, 1.2 s for three nodes that start together). Compiles only what has changed.
+# Byte-compiles the checkout's changed files, as pip does for a wheel. Otherwise, with PYTHONDONTWRITEBYTECODE set, every
+# node would compile about 300 files at each start (0.4 s of CPU per node).
 compile_sources() {
   (cd "$1" && .venv/bin/python -m compileall -q broker raft namesrv trimq) || true
 }
 
-# The stamp holds what was installed: an upgrade to "dev", and a change of pyproject.toml, setup.py or a compiled module,
-# install again.
+# A stamp file records what is installed. Switching to "dev", or changing pyproject.toml, setup.py or a compiled module,
+# triggers a reinstall.
 setup_venv() {
   local want=${1:-run} root venv stamp sum
   root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
@@ -73,7 +73,7 @@ setup_venv() {
   fi
   take_venv "$venv" || return 1
   echo "Installing trimq into .venv ..." >&2
-  # --group came with pip 25.1; the pip that a fresh venv carries may be older.
+  # --group needs pip 25.1, and a fresh venv may have an older one.
   "$venv/bin/python" -m pip install -qq --disable-pip-version-check --upgrade 'pip>=25.1' || return 1
   if [ "$want" = dev ]; then
     (cd "$root" && "$venv/bin/python" -m pip install -qq --disable-pip-version-check --editable . --group dev) || return 1
@@ -81,7 +81,7 @@ setup_venv() {
     (cd "$root" && "$venv/bin/python" -m pip install -qq --disable-pip-version-check --editable .) || return 1
   fi
   "$venv/bin/python" -c 'import trimq.message._fast, broker.auth.fast_login, broker.log.fast_path, broker.store.disk_thread' 2>/dev/null ||
-    echo "No C compiler, or no headers of Python, on this machine: trimq runs without its compiled loops, slower." >&2
+    echo "A C compiler or the Python headers are missing, so trimq will run more slowly, without its compiled modules." >&2
   compile_sources "$root"
   printf '%s\n' "$sum $want" > "$stamp"
 }

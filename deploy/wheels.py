@@ -1,14 +1,13 @@
-"""Builds trimq's wheels into `dist/` and tries each one as a user would.
+"""Build trimq's wheels into `dist/`, and smoke-test each one.
 
-    python deploy/wheels.py                       # for every Python from 3.11 on that is found here
-    python deploy/wheels.py python3.12            # for this one
-    python deploy/wheels.py --git                 # also try `pip install git+URL`, with a compiler and without
-    python deploy/wheels.py --arm64               # on Debian for x86-64: also a wheel for its Python on arm64
+    python deploy/wheels.py                       # for every installed Python from 3.11 on
+    python deploy/wheels.py python3.12            # for this Python only
+    python deploy/wheels.py --git                 # also test `pip install git+URL`, with and without a compiler
+    python deploy/wheels.py --arm64               # on Debian for x86-64: also cross-compile for its Python on arm64
 
-For each Python there is a manylinux wheel with the compiled loops, for this processor; one without them serves every
-machine. Each is installed into a fresh environment, where `trimq standalone` and README's example run, in a folder that
-has a `broker.py`, `raft.py` and `namesrv.py` of its own. What is built is the last commit. Ends with status 1 when one
-fails.
+This builds the last commit: one manylinux wheel with the compiled modules per Python version, for this CPU, and one
+pure Python wheel. Each is installed into a fresh virtual environment. `trimq standalone` and the README's example then
+run in a directory with conflicting `broker.py`, `raft.py` and `namesrv.py` files. Exits with status 1 on any failure.
 """
 
 from __future__ import annotations
@@ -42,18 +41,18 @@ def run(*command: object, cwd: Path | None = None, **environment: str) -> str:
 
 
 def pythons() -> dict[str, str]:
-    """By version, every one that runs; `pyenv` has names on the path for versions that it does not start."""
+    """Return the working interpreters by version. Each is tried, because `pyenv` has shims for inactive versions."""
     places = sorted(Path.home().glob(".pyenv/versions/*/bin/python"))
     found: dict[str, str] = {}
     for each in [*map(str, places), *(f"python{version}" for version in VERSIONS), sys.executable]:
         if path := shutil.which(each):
-            ask = [path, "-c", "import sys, ensurepip; print('%d.%d' % sys.version_info[:2])"]
-            found.setdefault(subprocess.run(ask, capture_output=True, text=True, check=False).stdout.strip(), path)
+            command = [path, "-c", "import sys, ensurepip; print('%d.%d' % sys.version_info[:2])"]
+            found.setdefault(subprocess.run(command, capture_output=True, text=True, check=False).stdout.strip(), path)
     return {version: found[version] for version in VERSIONS if version in found}
 
 
-class Workshop:
-    """A temporary folder with a clone of the repository, as somebody else would have it, and auditwheel."""
+class Builder:
+    """A temporary directory with a fresh clone of the repository, and auditwheel."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -67,12 +66,12 @@ class Workshop:
         return Path(tempfile.mkdtemp(dir=self._folder))
 
     def _environment(self, python: str) -> Path:
-        home = self._fresh()
-        run(python, "-m", "venv", home)
-        return home / "bin"
+        directory = self._fresh()
+        run(python, "-m", "venv", directory)
+        return directory / "bin"
 
     def build(self, python: str, **environment: str) -> Path:
-        """One wheel in `dist/`. auditwheel finds out which systems a compiled one serves, and names it so."""
+        """Build one wheel into `dist/`. auditwheel gives a compiled wheel its platform tag."""
         built = self._fresh()
         run("git", "clean", "-qfdx", cwd=self._source)
         run(python, "-m", "pip", "wheel", "--no-deps", "-w", built, self._source, **environment)
@@ -84,11 +83,11 @@ class Workshop:
         return Path(shutil.move(wheel, DIST / wheel.name))
 
     def check(self, python: str, source: Path | str, *, compiled: bool, **environment: str) -> str:
-        """Install it into a fresh environment and use it; what that took."""
+        """Install `source` into a fresh environment and test it. Return a summary of times and sizes."""
         there = self._environment(python)
         started, before = time.monotonic(), processor_s()
         run(there / "pip", "install", "--no-cache-dir", source, **environment)
-        took = f"{time.monotonic() - started:.0f} s ({processor_s() - before:.0f} s of a processor)"
+        took = f"{time.monotonic() - started:.0f} s ({processor_s() - before:.0f} s of CPU)"
         packages = next(there.parent.glob("lib/python*/site-packages"))
         size = megabytes(packages) - megabytes(packages, "pip", "setuptools", "pkg_resources")
         installed = f"installed in {took}, {size:.0f} MB of which trimq {megabytes(packages, 'trimq'):.0f}"
@@ -97,34 +96,34 @@ class Workshop:
         return f"{installed}; {used}"
 
     def _use(self, python: Sequence[Path | str], trimq: Path, *, compiled: bool) -> str:
-        home = self._fresh()
-        run(*python, "-m", "broker", "--help", cwd=home)  # while nothing else has that name
+        directory = self._fresh()
+        run(*python, "-m", "broker", "--help", cwd=directory)  # before the conflicting files exist
         if compiled:
-            run(*python, "-c", f"import {', '.join(COMPILED)}", cwd=home)
+            run(*python, "-c", f"import {', '.join(COMPILED)}", cwd=directory)
         for name in ("broker.py", "raft.py", "namesrv.py"):
-            (home / name).write_text("raise ImportError('not for trimq')\n")
-        run(*python, "-c", "import trimq.sim", cwd=home)
+            (directory / name).write_text("raise ImportError('not for trimq')\n")
+        run(*python, "-c", "import trimq.sim", cwd=directory)
         command = [*python, trimq, "standalone", "--port", "0", "--dir", "data", "--print-address"]
         started = time.monotonic()
         with (
-            (home / "log").open("w") as log,
-            subprocess.Popen(command, cwd=home, stdout=subprocess.PIPE, stderr=log, text=True) as server,
+            (directory / "log").open("w") as log,
+            subprocess.Popen(command, cwd=directory, stdout=subprocess.PIPE, stderr=log, text=True) as server,
         ):
             try:
                 assert server.stdout is not None
                 address = server.stdout.readline().strip()
                 ready = time.monotonic()
-                printed = run(*python, "-c", readme_example(address), cwd=home) if address else ""
+                printed = run(*python, "-c", readme_example(address), cwd=directory) if address else ""
                 ended = time.monotonic()
             finally:
                 server.terminate()
-        said = (home / "log").read_text()
-        if "stored at" not in printed or "billing" not in printed or ("loops are missing" in said) == compiled:
-            sys.exit(f"README's example printed {printed!r}, and trimq standalone {said!r}")
+        logged = (directory / "log").read_text()
+        if "stored at" not in printed or "billing" not in printed or ("loops are missing" in logged) == compiled:
+            sys.exit(f"README's example printed {printed!r}, and trimq standalone {logged!r}")
         return f"standalone ready in {ready - started:.1f} s, README's example {ended - ready:.1f} s"
 
     def arm64(self) -> tuple[Path, str]:
-        """Compile against Debian's Python for arm64, and use the wheel with that Python in an emulator."""
+        """Cross-compile against Debian's Python for arm64, and test the wheel with that Python in an emulator."""
         system = self._debian_for_arm64()
         version = (system / "usr/bin/python3").resolve().name.removeprefix("python")
         python = pythons().get(version) or sys.exit(f"--arm64 needs Python {version} on this machine too")
@@ -139,12 +138,12 @@ class Workshop:
         packages = system / "usr/lib/python3/dist-packages"
         platforms = [f"--platform=manylinux_2_{glibc}_aarch64" for glibc in range(17, 37)]
         run(python, "-m", "pip", "install", "--only-binary=:all:", *platforms, "--target", packages, wheel)
-        run(python, "-m", "compileall", "-q", system / f"usr/lib/python{version}")  # or the emulator does, slowly
+        run(python, "-m", "compileall", "-q", system / f"usr/lib/python{version}")  # much faster than in the emulator
         emulated = [ARM_EMULATOR, "-L", system, system / "usr/bin/python3"]
         return wheel, "emulated: " + self._use(emulated, packages / "bin/trimq", compiled=True)
 
     def _debian_for_arm64(self) -> Path:
-        """Python and its headers, unpacked into a folder. This machine's own packages stay as they are."""
+        """Unpack Python and its headers for arm64 into a directory, without changing the system's packages."""
         state, system = self._fresh(), self._fresh()
         for folder in ("lists", "archives"):
             (state / folder / "partial").mkdir(parents=True)
@@ -165,18 +164,18 @@ def readme_example(address: str) -> str:
 
 
 def processor_s() -> float:
-    """Of the programs that have ended: what an installation costs, however busy the machine is."""
+    """Return the CPU time of finished child processes, which does not depend on the machine's load."""
     spent = os.times()
     return spent.children_user + spent.children_system
 
 
 def megabytes(packages: Path, *names: str) -> float:
-    """Of the packages whose names begin so; without names, of all."""
+    """Return the size of the packages whose names start with one of `names` (default: all)."""
     files = (each for name in names or ("",) for each in packages.glob(f"{name}*/**/*"))
     return sum(each.stat().st_size for each in files if each.is_file()) / 1e6
 
 
-def tell(source: Path | str, outcome: str) -> None:
+def report(source: Path | str, outcome: str) -> None:
     name = f"{source.name} ({source.stat().st_size / 1e6:.1f} MB)" if isinstance(source, Path) else source
     print(f"  {name}\n    {outcome}", flush=True)
 
@@ -186,29 +185,29 @@ def main() -> None:
     parser.add_argument("python", nargs="*")
     parser.add_argument("--git", action="store_true")
     parser.add_argument("--arm64", action="store_true")
-    asked = parser.parse_args()
-    if asked.arm64 and not (shutil.which(ARM_COMPILER) and shutil.which(ARM_EMULATOR)):
+    args = parser.parse_args()
+    if args.arm64 and not (shutil.which(ARM_COMPILER) and shutil.which(ARM_EMULATOR)):
         sys.exit("--arm64 needs: apt-get install gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user-static")
-    if asked.git and run("git", "rev-parse", "--is-shallow-repository", cwd=ROOT).strip() == "true":
-        # pip asks for a partial clone; of a shallow repository git 2.39 then starts fetches without end.
+    if args.git and run("git", "rev-parse", "--is-shallow-repository", cwd=ROOT).strip() == "true":
+        # pip requests a partial clone, which makes git 2.39 fetch forever from a shallow repository.
         sys.exit("--git needs the whole history: git fetch --unshallow")
-    chosen = asked.python or list(pythons().values())
+    chosen = args.python or list(pythons().values())
     DIST.mkdir(exist_ok=True)
     for old in DIST.glob("trimq-*.whl"):
         old.unlink()
     with tempfile.TemporaryDirectory() as folder:
-        shop = Workshop(Path(folder))
-        pure = shop.build(chosen[0], TRIMQ_PURE="1")
-        if asked.arm64:
+        builder = Builder(Path(folder))
+        pure = builder.build(chosen[0], TRIMQ_PURE="1")
+        if args.arm64:
             print("arm64")
-            tell(*shop.arm64())
+            report(*builder.arm64())
         for python in chosen:
             print(run(python, "-V").strip())
-            for wheel in (pure, shop.build(python, LDFLAGS="-s")):
-                tell(wheel, shop.check(python, wheel, compiled=wheel != pure, CC=NO_COMPILER))
-            if asked.git:
-                tell("git, without a compiler", shop.check(python, shop.url, compiled=False, CC=NO_COMPILER))
-                tell("git, with a compiler", shop.check(python, shop.url, compiled=True))
+            for wheel in (pure, builder.build(python, LDFLAGS="-s")):
+                report(wheel, builder.check(python, wheel, compiled=wheel != pure, CC=NO_COMPILER))
+            if args.git:
+                report("git, without a compiler", builder.check(python, builder.url, compiled=False, CC=NO_COMPILER))
+                report("git, with a compiler", builder.check(python, builder.url, compiled=True))
 
 
 if __name__ == "__main__":

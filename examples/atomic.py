@@ -1,4 +1,4 @@
-"""Several topics at once: the order and the stock movement are both there, or neither is.
+"""Atomic send to several topics: an order and its stock movements are stored together or not at all.
 
 trimq standalone                     # in another terminal
 python examples/atomic.py [NAMESRV]
@@ -21,7 +21,8 @@ from trimq import Message
 async def main() -> None:
     address = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR") or "127.0.0.1:9876"
     async with trimq.connect(address) as mq, mq.producer() as producer:
-        # Topics that exist lie on every replica group; a send creates a new one wherever it happens to go.
+        # An atomic send uses one replica group, so create the topics on all of them. A topic that is created by a send
+        # exists only where that send went.
         for topic in ("shop-orders", "shop-stock"):
             await mq.admin.create_topic(topic, queues=4)
         together = [

@@ -1,7 +1,7 @@
-"""A table copied by its change log, strictly in order: the strict order survives failovers.
+"""Replicate a table through its change log, in strict order, even across failovers.
 
-One queue is one strict order (a *global* one when the topic has one queue). The copy checks that no change is missing
-and none comes before another: each carries its number, like a position in a database's binlog.
+Messages are ordered within a queue, so a topic with one queue has a *global* order. Each change carries a sequence
+number, like a position in a database's binlog, and the consumer checks that none is missing or out of order.
 
 trimq standalone                     # in another terminal (or trimq cluster up, and kill a leader while it runs)
 python examples/binlog.py [NAMESRV]
@@ -52,7 +52,7 @@ async def main() -> None:
                     async with message:
                         change = json.loads(message.body)
                         if change["position"] <= applied:
-                            continue  # delivered again after a failover: it has been applied
+                            continue  # already applied: redelivered after a failover
                         assert change["position"] == applied + 1, f"{applied} and then {change['position']}"
                         copy[change["row"]] = change["to"]
                         applied = change["position"]

@@ -1,4 +1,4 @@
-"""Broadcasting: each member gets every message, and keeps its place in a file of its own.
+"""Broadcasting: each member receives every message, and can store its offsets in a local file.
 
 trimq standalone                     # in another terminal
 python examples/broadcast.py [NAMESRV]
@@ -7,7 +7,7 @@ Prints:
 
     cache of shop A: apple=1 pear=2
     cache of shop B: apple=1 pear=2
-    shop A was away, then: plum=3
+    shop A after a restart: plum=3
 """
 
 import os
@@ -47,7 +47,7 @@ async def main() -> None:
                 print("cache of shop B:", await read(shop_b, 2))
             await mq.send("prices", "plum=3")
             async with mq.subscribe("prices", group="shops", mode="broadcast", offsets_file=file) as shop_a:
-                print("shop A was away, then:", await read(shop_a, 1))
+                print("shop A after a restart:", await read(shop_a, 1))
 
 
 if __name__ == "__main__":

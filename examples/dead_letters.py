@@ -1,4 +1,4 @@
-"""A handler that cannot do its work: retries, dead letters, a mended copy, and everything sent again.
+"""Dead letters: a handler rejects a message, which is then corrected and redriven.
 
 trimq standalone                     # in another terminal
 python examples/dead_letters.py [NAMESRV]
@@ -7,7 +7,7 @@ Prints:
 
     invoice 1: attempt 1 fails
     dead letter: invoice 1 ...
-    invoice 1 (mended): done
+    invoice 1 (corrected): done
 """
 
 import logging
@@ -27,16 +27,16 @@ async def main() -> None:
 
     async def book(invoice: trimq.Received) -> None:
         text = invoice.body.decode()
-        if "mended" in text:
+        if "corrected" in text:
             print(f"{text}: done")
             done.set()
             return
         print(f"{text}: attempt {invoice.attempt} fails")
-        # After max_attempts of these it would be put aside by itself, 10 s, 30 s, 1 min ... later; here it is hopeless.
+        # Other exceptions are retried after 10 s, 30 s, 1 min ... up to max_attempts. DeadLetter skips the retries.
         raise trimq.DeadLetter("no amount")
 
-    def mend(letter: Buried) -> Buried:
-        return replace(letter, body=letter.body + b" (mended)")
+    def correct(letter: Buried) -> Buried:
+        return replace(letter, body=letter.body + b" (corrected)")
 
     async with (
         trimq.connect(address) as mq,
@@ -52,14 +52,14 @@ async def main() -> None:
                     found = [letter async for letter in letters.read(again=False)]
                     await trio.sleep(0.1)
             for letter in found:
-                print(f"dead letter: {letter.body.decode()} of {letter.topic}, tried {letter.attempts} times")
-            async for result in letters.redrive(edit=mend):
-                print(f"sent again: {result.letter.id} {'stored' if result.ok else result.error}")
+                print(f"dead letter: {letter.body.decode()} from {letter.topic}, attempts: {letter.attempts}")
+            async for result in letters.redrive(edit=correct):
+                print(f"redriven: {result.letter.id} {'stored' if result.ok else result.error}")
             with trio.fail_after(20):
                 await done.wait()
         nursery.cancel_scope.cancel()
 
 
 if __name__ == "__main__":
-    logging.basicConfig(level=logging.ERROR)  # the library warns of every dead letter
+    logging.basicConfig(level=logging.ERROR)  # the library logs a warning for every dead letter
     trio.run(main)

@@ -1,12 +1,12 @@
-"""Filters: by tag, by a SQL92 condition over properties, and a replay of one key within a window of time.
+"""Filters: by tag, by an SQL92 condition on properties, and a replay of one key from a point in time.
+
+trimq standalone                     # in another terminal
+python examples/filters.py [NAMESRV]
 
 Prints:
 
     by price: ['deal 10', 'deal 12', 'deal 14', 'deal 16', 'deal 18', 'deal 20']
     replayed: ['deal 3', 'deal 8', 'deal 13', 'deal 18', 'deal 23', 'deal 28']
-
-trimq standalone                     # in another terminal
-python examples/filters.py [NAMESRV]
 """
 
 import os
@@ -26,7 +26,7 @@ async def main() -> None:
     async with (
         trimq.connect(address) as mq,
         mq.subscribe(TOPIC, group="by-tag", filter=trimq.Tag("sell || swap")) as tagged,
-        # Evaluated by the broker: what it does not want never travels.
+        # The broker evaluates the filter, so other messages never cross the network.
         mq.subscribe(TOPIC, group="by-price", filter=trimq.Sql("price BETWEEN 10 AND 20 AND venue <> 'otc'")) as priced,
     ):
         for number in range(30):

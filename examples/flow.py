@@ -1,12 +1,12 @@
-"""A consumer that is not overrun: so many messages at a time, so many a second, paused and resumed by hand.
+"""Flow control: limit a consumer's buffered messages and its rate, and pause and resume it.
 
 trimq standalone                     # in another terminal
 python examples/flow.py [NAMESRV]
 
 Prints:
 
-    at most 50 a second: 40 messages took ... s
-    paused: nothing came
+    at most 50 per second: 40 messages took ... s
+    paused: nothing arrived
     resumed: 5 more
 """
 
@@ -18,11 +18,11 @@ import trio
 import trimq
 
 LIMITS = trimq.Limits(
-    messages=32,  # held in memory, all queues together
-    bytes=1 << 20,  # of their bodies
-    span=500,  # a message that hangs holds its queue back here
+    messages=32,  # buffered in memory, over all queues
+    bytes=1 << 20,  # total size of their bodies
+    span=500,  # read at most this far past a stuck message
     per_second=50,
-    process_s=60,  # a handler that takes longer loses its message to somebody else
+    process_s=60,  # a message is redelivered if its handler takes longer
 )
 
 
@@ -49,14 +49,14 @@ async def main() -> None:
             began = trio.current_time()
             with trio.fail_after(20):
                 await take(views, 40)
-            print(f"at most 50 a second: 40 messages took {trio.current_time() - began:.1f} s")
+            print(f"at most 50 per second: 40 messages took {trio.current_time() - began:.1f} s")
 
             views.pause()
             for number in range(5):
                 await mq.send("page-views", f"later {number}")
             with trio.move_on_after(0.5) as scope:
                 await take(views, 1)
-            print("paused: nothing came" if scope.cancelled_caught else "paused: something came")
+            print("paused: nothing arrived" if scope.cancelled_caught else "paused: a message arrived")
             views.resume()
             with trio.fail_after(20):
                 print(f"resumed: {await take(views, 5)} more")

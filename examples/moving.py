@@ -1,13 +1,13 @@
-"""A consumer group is moved while it runs: back by time, past its backlog, and cloned for another group.
+"""Change a running consumer group's offsets: reset them to a time, skip the backlog, and clone them to another group.
+
+trimq standalone                     # in another terminal
+python examples/moving.py [NAMESRV]
 
 Prints:
 
     consumed 0 1 2 3 4
     again 0 1 2 3 4
-    the copy is 0 behind
-
-trimq standalone                     # in another terminal
-python examples/moving.py [NAMESRV]
+    lag of the copy: 0
 """
 
 import os
@@ -28,13 +28,13 @@ async def main() -> None:
         for number in range(5):
             await mq.send(TOPIC, f"{number}")
         print("consumed", *await collect(ledger, 5))
-        # Something was wrong with the books: do the last minutes again. The consumer is moved at once.
+        # Reprocess everything since the start. The running consumer follows the reset immediately.
         await mq.admin.reset(GROUP, TOPIC, to=began)
         print("again", *await collect(ledger, 5))
         await ledger.commit()
         await mq.admin.skip(GROUP, TOPIC)
         await mq.admin.clone(GROUP, COPY, TOPIC)
-        print("the copy is", (await mq.admin.lag(COPY)).messages, "behind")
+        print("lag of the copy:", (await mq.admin.lag(COPY)).messages)
 
 
 async def collect(ledger: trimq.PushConsumer, count: int) -> list[str]:

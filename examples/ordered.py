@@ -1,4 +1,4 @@
-"""Messages of one order key stay in order, also when handlers fail: three orders, each through its states.
+"""Ordered messages: those with the same order key stay in order, even when a handler fails.
 
 trimq standalone                     # in another terminal
 python examples/ordered.py [NAMESRV]
@@ -33,12 +33,12 @@ async def main() -> None:
             for state in STATES:
                 for order in ("A", "B", "C"):
                     await stream.send(trimq.Message(topic="order-states", body=state.encode(), order_key=order))
-        # Leaving the stream's block: all twelve are stored.
+        # The stream's block exits once all twelve messages are stored.
         with trio.move_on_after(15):
             async for message in states:
                 async with message:
                     if message.body == b"packed" and message.attempt == 1:
-                        # The next state of this order waits until this one has gone through.
+                        # This order's next state is held back until the retry succeeds.
                         raise trimq.Retry("no boxes left", after=timedelta(milliseconds=200))
                     seen[message.order_key or ""].append(message.body.decode())
                 if sum(map(len, seen.values())) >= 3 * len(STATES):

@@ -1,4 +1,4 @@
-"""A message that is sent exactly when a database transaction commits, without half messages and checks: an outbox.
+"""Transactional outbox: a message is sent if and only if a database transaction commits, without half messages.
 
 trimq standalone                     # in another terminal
 python examples/outbox.py [NAMESRV]
@@ -24,7 +24,7 @@ from trimq import outbox
 
 
 def place_order(db: sqlite3.Connection, number: int, *, fail: bool = False) -> str:
-    """Your transaction: the order and its message, both or neither."""
+    """Store the order and its message in one database transaction."""
     with db:
         db.execute("INSERT INTO orders VALUES (?)", (number,))
         message = trimq.Message(topic="placed-orders", body=f"order {number}".encode(), order_key="shop")
@@ -41,18 +41,18 @@ async def main() -> None:
         with closing(sqlite3.connect(path)) as db:
             outbox.create(db)
             db.execute("CREATE TABLE orders (number INTEGER PRIMARY KEY)")
-            ours = {place_order(db, 1)}
+            sent_ids = {place_order(db, 1)}
             print("order 1 and its message are in the database; no broker is needed for that")
             try:
                 place_order(db, 2, fail=True)
             except RuntimeError:
                 print("order 2 was rolled back, and its message with it")
-            ours.add(place_order(db, 3))
+            sent_ids.add(place_order(db, 3))
         async with trimq.connect(address) as mq, outbox.open_relay(mq, path) as relay:
             with trio.fail_after(30):
                 await relay.drain()
             async with mq.pull() as reader:
-                found = [m.body.decode() async for m in reader.iterate("placed-orders") if m.id in ours]
+                found = [m.body.decode() async for m in reader.iterate("placed-orders") if m.id in sent_ids]
             print("sent:", ", ".join(found))
 
 

@@ -1,4 +1,4 @@
-"""Read a topic again from its beginning, without any consumer group; under asyncio this time.
+"""Replay a topic from its beginning, without a consumer group. This example uses asyncio.
 
 trimq standalone                     # in another terminal
 python examples/replay.py [NAMESRV]
@@ -8,10 +8,10 @@ Prints:
     ... readings, mean 4.50
     readings@...: offsets 0 to ...
 
-10 readings the first time; the topic keeps them, so ten more with every further run.
+The first run finds 10 readings. The topic retains them, so each further run finds ten more.
 """
 
-import asyncio  # noqa: TID251  (this is an application, and its own loop)
+import asyncio  # noqa: TID251  # an application may choose its event loop
 import os
 import sys
 
@@ -22,7 +22,7 @@ async def main() -> None:
     address = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR") or "127.0.0.1:9876"
     async with trimq.connect(address) as mq:
         async with mq.producer() as producer:
-            # All or none, side by side in one queue.
+            # A batch is stored atomically, at consecutive offsets of one queue.
             await producer.send_batch([trimq.Message(topic="readings", body=b"%d" % n) for n in range(10)])
         async with mq.pull() as reader:
             count = total = 0

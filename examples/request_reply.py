@@ -1,12 +1,12 @@
-"""Request and reply: a price service, and a client that asks it.
+"""Request and reply: a price service, and a client that queries it.
+
+trimq standalone                     # in another terminal
+python examples/request_reply.py [NAMESRV]
 
 Prints:
 
     ACME costs 12.5
-    nobody sells UNOBTAINIUM: code 404
-
-trimq standalone                     # in another terminal
-python examples/request_reply.py [NAMESRV]
+    UNOBTAINIUM has no price: code 404
 """
 
 import os
@@ -19,7 +19,7 @@ import trimq
 PRICES = {"ACME": "12.5", "INITECH": "3.1"}
 
 
-async def answer(request: trimq.Received) -> None:
+async def quote(request: trimq.Received) -> None:
     price = PRICES.get(request.body.decode())
     if price is None:
         await request.reply(b"", properties={"code": "404"})
@@ -35,11 +35,11 @@ async def main() -> None:
         trio.open_nursery() as nursery,
         service.subscribe("price-requests", group="price-service") as requests,
     ):
-        await nursery.start(requests.run, answer)
+        await nursery.start(requests.run, quote)
         reply = await client.request("price-requests", "ACME")
         print(f"ACME costs {reply.body.decode()}")
         reply = await client.request("price-requests", "UNOBTAINIUM")
-        print(f"nobody sells UNOBTAINIUM: code {reply.properties['code']}")
+        print(f"UNOBTAINIUM has no price: code {reply.properties['code']}")
         nursery.cancel_scope.cancel()
 
 

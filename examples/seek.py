@@ -1,4 +1,4 @@
-"""Pull: assigned queues, read from a place of one's own choosing, with a place of one's own kept at the brokers.
+"""Pull consumer: assign a queue, seek to a time or an offset, and commit the position to the broker.
 
 trimq standalone                     # in another terminal
 python examples/seek.py [NAMESRV]
@@ -8,9 +8,9 @@ Prints:
     from the first: 0 1 2 3 4 5 6 7 8 9
     from half time: 5 6 7 8 9
     again from 2: 2 3 4
-    the group is at 5, ... messages behind
+    committed offset 5, lag ...
 
-5 messages behind the first time; the topic keeps what was sent, so ten more with every further run.
+The lag is 5 after the first run. The topic retains its messages, so each further run adds ten.
 """
 
 import os
@@ -50,8 +50,8 @@ async def main() -> None:
             await reader.seek(queue, 2)
             print("again from 2:", await poll(reader, 3))
             await reader.commit()
-            behind = (await mq.admin.lag("plotter")).messages
-            print(f"the group is at {await reader.committed(queue)}, {behind} messages behind")
+            lag = (await mq.admin.lag("plotter")).messages
+            print(f"committed offset {await reader.committed(queue)}, lag {lag}")
 
 
 if __name__ == "__main__":

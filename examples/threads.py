@@ -1,4 +1,4 @@
-"""The same without an event loop: plain threads, `with` and `for`.
+"""The blocking API: send and consume with plain `with` and `for`, without an event loop.
 
 trimq standalone                     # in another terminal
 python examples/threads.py [NAMESRV]
@@ -23,7 +23,7 @@ def main() -> None:
             print(f"sent job {number} to {receipt.queue}")
         done = 0
         while done < 5 and (job := jobs.poll(timeout=10)) is not None:
-            with job:  # leaving the block acknowledges; an exception would bring the job back later
+            with job:  # leaving the block acknowledges the job; an exception schedules a retry
                 print(f"did {job.body.decode()} (attempt {job.attempt})")
                 done += 1
 

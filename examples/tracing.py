@@ -1,4 +1,7 @@
-"""Who sent a message, who consumed it, and one consumed again on demand.
+"""Tracing: find a message by key, see which groups consumed it, redeliver it on demand, and read its trace.
+
+trimq standalone                     # in another terminal
+python examples/tracing.py [NAMESRV]
 
 Prints:
 
@@ -6,9 +9,6 @@ Prints:
     track: tracking-office CONSUMED
     again: CR_SUCCESS
     trace: Pub SubBefore SubAfter
-
-trimq standalone                     # in another terminal
-python examples/tracing.py [NAMESRV]
 """
 
 import os
@@ -45,8 +45,8 @@ async def main() -> None:
                 result = await mq.admin.consume_directly(GROUP, mq.instance.client_id, parcel)
                 print("again:", result.consumeResult)
                 assert scanned >= 2
-                while len(steps := await mq.admin.trace(receipt.id)) < 3:  # noqa: ASYNC110  (nobody tells us)
-                    await trio.sleep(0.1)  # traces are written twice a second
+                while len(steps := await mq.admin.trace(receipt.id)) < 3:  # noqa: ASYNC110  # no event to wait on
+                    await trio.sleep(0.1)  # traces are written twice per second
                 print("trace:", *[step.what for step in steps])
         nursery.cancel_scope.cancel()
 

@@ -1,4 +1,4 @@
-"""A message that is sent exactly when an order is booked: commit, rollback, and a broker that asks.
+"""Transactional messages: a commit, a rollback, and a broker's check of an undecided transaction.
 
 trimq standalone                     # in another terminal
 python examples/transaction.py [NAMESRV]
@@ -7,8 +7,8 @@ Prints:
 
     booked A
     B was not booked: out of stock
-    C: its process dies between the halves ...
-    asked about C: committed
+    C: simulating a crash before the commit...
+    checked C: committed
     seen: A, C
 """
 
@@ -23,15 +23,15 @@ import trimq
 
 async def main() -> None:
     address = sys.argv[1] if len(sys.argv) > 1 else os.environ.get("NAMESRV_ADDR") or "127.0.0.1:9876"
-    ours: set[str] = set()
+    sent_ids: set[str] = set()
     books = sqlite3.connect(":memory:")
     books.execute("CREATE TABLE booked (message_id TEXT PRIMARY KEY, name TEXT)")
 
     async def check(message: trimq.Received) -> trimq.Outcome:
-        """A broker asks what became of a message: our own books say it."""
+        """Resolve an undecided transaction for the broker, by looking it up in the database."""
         row = books.execute("SELECT name FROM booked WHERE message_id = ?", (message.id,)).fetchone()
         outcome = trimq.Outcome.COMMIT if row else trimq.Outcome.ROLLBACK
-        print(f"asked about {message.body.decode()}: {'committed' if row else 'rolled back'}")
+        print(f"checked {message.body.decode()}: {'committed' if row else 'rolled back'}")
         return outcome
 
     def book(tx: trimq.Transaction, name: str) -> None:
@@ -44,20 +44,20 @@ async def main() -> None:
         for name in ("A", "B", "C"):
             try:
                 async with producer.transaction(trimq.Message(topic="bookings", body=name.encode())) as tx:
-                    ours.add(tx.id)
+                    sent_ids.add(tx.id)
                     book(tx, name)
                     if name == "C":
-                        print("C: its process dies between the halves (we only pretend); the broker will ask")
+                        print("C: simulating a crash before the commit; the broker will check back")
                         tx.unknown()
                     else:
                         print(f"booked {name}")
             except RuntimeError as error:
                 print(f"{name} was not booked: {error}")
         seen: list[str] = []
-        with trio.fail_after(55):  # brokers look each 30 s for what is undecided for 6 s
+        with trio.fail_after(55):  # every 30 s, brokers check transactions that are undecided after 6 s
             async with mq.pull() as reader:
                 async for message in reader.iterate("bookings", follow=True):
-                    if message.id in ours:
+                    if message.id in sent_ids:
                         seen.append(message.body.decode())
                     if len(seen) == 2:
                         break

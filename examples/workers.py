@@ -1,4 +1,4 @@
-"""More workers than queues: each takes jobs one by one and acknowledges them one by one (pop).
+"""Pop consumers: more workers than queues, each leasing and acknowledging individual jobs.
 
 trimq standalone                     # in another terminal
 python examples/workers.py [NAMESRV]
@@ -29,10 +29,10 @@ async def main() -> None:
 
     async def work(worker: str, jobs: trimq.PopConsumer) -> None:
         async for job in jobs:
-            async with job:  # leaving the block acknowledges; nobody else sees the job for 30 s
+            async with job:  # leaving the block acknowledges; the job is hidden from other workers for 30 s
                 name = job.body.decode()
                 if name == "the impossible job":
-                    raise trimq.DeadLetter("nobody can do this")
+                    raise trimq.DeadLetter("this job cannot be done")
                 if name == "job 7" and job.attempt == 1:
                     raise trimq.Retry("no paper", after=timedelta(seconds=1))
                 await trio.sleep(0.2)

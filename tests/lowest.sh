@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Runs the quick tests of everything that meets a dependency once with the lowest version of each that pyproject.toml
-# allows. They are installed into .venv-lowest, from the package registry; all else comes from .venv. `tests/run.sh` calls
-# this as its last step.
+# Runs the quick tests that exercise trimq's dependencies, with the lowest versions that pyproject.toml allows. Those are
+# installed into .venv-lowest, and all other packages come from .venv. A full `tests/run.sh` includes this.
 set -eu
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup-venv.sh
@@ -27,7 +26,7 @@ PYTHON
   .venv/bin/python -c "$packages" > "$($venv/bin/python -c "$packages")/all-else.pth"
   printf '%s\n' "$sum" > $venv/.installed
 fi
-# The sources are those of this checkout, with the compiled modules that `deploy/setup-venv.sh` built there.
+# This uses the checkout's sources, and the compiled modules that `deploy/setup-venv.sh` built in it.
 $venv/bin/python -m pytest -q -n auto --maxprocesses 4 --dist worksteal -m "not slow and not interop" \
   tests/wire tests/message tests/remoting tests/typed tests/namesrv tests/auth/test_accounts.py \
   tests/client/test_with_broker.py tests/cli/test_admin.py tests/cli/test_sending.py "tests/sim/test_sim.py::test_a_seed_loses_doubles_and_reorders_nothing" "$@"

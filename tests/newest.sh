@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs a few tests of client, fixtures and simulator, with the newest Python that is found here.
-# `tests/newest.sh python3.14` takes that one; further arguments go to pytest.
+# Runs a few tests of the client, the fixtures and the simulator with the newest installed Python.
+# `tests/newest.sh python3.14` selects a Python. Further arguments are passed to pytest.
 set -eu
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 python=${1:-$(.venv/bin/python -c 'from deploy.wheels import pythons; print([*pythons().values()][-1])')}

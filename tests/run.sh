@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# The test command. Sets up what it needs on a machine with nothing but Python 3.11+.
+# Runs the checks and tests. Needs only Python 3.11+, and installs everything else.
 #
-#   tests/run.sh            everything that needs no foreign client   (under 20 minutes)
+#   tests/run.sh            everything except the third-party clients   (under 20 minutes)
 #   tests/run.sh --quick    format, lint, types, contracts, the quick tests   (under 3 minutes)
-#   tests/run.sh --interop  the foreign clients, each from its package registry
-#   further arguments go to pytest: tests/run.sh --quick tests/store -k torn
+#   tests/run.sh --interop  the third-party clients, each installed from its package registry
+#   further arguments are passed to pytest: tests/run.sh --quick tests/store -k torn
 set -eu
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . deploy/setup-venv.sh
 setup_venv dev
 PATH="$PWD/.venv/bin:$PATH"
-unset PYTHONDONTWRITEBYTECODE    # or each of pytest's processes rewrites every test module again
+unset PYTHONDONTWRITEBYTECODE    # otherwise every pytest process rewrites every test module
 
 mode=full
 case "${1:-}" in
@@ -20,7 +20,7 @@ esac
 
 check() { printf '== %s\n' "$*"; "$@"; }
 
-# Runs two commands side by side, prints their outputs one after the other, and fails if either does.
+# Runs two commands in parallel, prints their outputs in order, and fails if either fails.
 together() {
   local output status=0
   output=$(mktemp)
@@ -46,21 +46,21 @@ fi
 case "$mode" in
   quick) check python -m pytest -q -n auto --maxprocesses 4 --dist worksteal -m "not slow and not interop" "$@" ;;
   full)
-    # Drills keep a cluster under steady load and measure it, one by one. They leave much of the machine idle: all other
-    # tests run beside them, side by side, and step back for them.
-    said=$(mktemp)
-    set -m    # or Ctrl-C would not reach what runs in the background, nor the commands that are tested there
+    # Drills measure a cluster under steady load, so they run one at a time. They leave much of the machine idle, so all
+    # other tests run in parallel with them, at a lower priority.
+    output=$(mktemp)
+    set -m    # without job control, the background job and the commands that it tests would ignore SIGINT
     check nice -n 5 python -m pytest -q -n "$(python -c 'import os; print(min(os.cpu_count() or 1, 4) + 1)')" --dist worksteal \
-      -m "not interop and (computes or not slow)" "$@" < /dev/null > "$said" 2>&1 &
+      -m "not interop and (computes or not slow)" "$@" < /dev/null > "$output" 2>&1 &
     others=$!
     set +m
-    trap 'kill -INT %1 2>/dev/null || :; rm -f "$said"' EXIT
+    trap 'kill -INT %1 2>/dev/null || :; rm -f "$output"' EXIT
     status=0 status_of_others=0
     check python -m pytest -q -m "not interop and slow and not computes" "$@" || status=$?
     wait $others || status_of_others=$?
-    cat "$said"
+    cat "$output"
     for each in $status $status_of_others; do
-      [ $each = 0 ] || { [ $each = 5 ] && [ $# -gt 0 ]; } || exit $each    # 5: the arguments left it nothing to run
+      [ $each = 0 ] || { [ $each = 5 ] && [ $# -gt 0 ]; } || exit $each    # 5: the arguments selected no tests
     done
     [ $# -gt 0 ] || check tests/lowest.sh
     [ $# -gt 0 ] || check tests/newest.sh ;;
@@ -68,6 +68,6 @@ case "$mode" in
     [ $# -gt 0 ] || python -m tests.interop.table --clear
     status=0
     check python -m pytest -q -m interop "$@" || status=$?
-    python -m tests.interop.table   # every row, the poor ones too
+    python -m tests.interop.table   # all rows, including failures
     exit $status ;;
 esac

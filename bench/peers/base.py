@@ -1,4 +1,4 @@
-"""What the harness asks of a broker under test, ours and the others alike, and the processes behind it."""
+"""The interface of a broker under test, whether trimq or another, and helpers to manage its processes."""
 
 from __future__ import annotations
 
@@ -25,83 +25,83 @@ __all__ = ["QUEUES", "Address", "NotToBeHad", "Open", "Peer", "Processes", "fill
 
 Address = tuple[str, int]
 QUEUES = 8
-"""Of the topics to which applications send."""
+"""Number of queues in the topics of the application loads."""
 
 
 class NotToBeHad(Exception):
-    """This broker, or this of its features, is not to be had on this machine; one line says why."""
+    """A broker or one of its features is unavailable on this machine."""
 
 
 class Peer(ABC):
-    """A running broker: three nodes on loopback, every message replicated to all of them."""
+    """A running broker: three nodes on loopback, with every message replicated to all of them."""
 
     about = ""
-    """Version and settings, for the page."""
+    """Version and settings, for docs/performance.md."""
     warm_up_s = 1.0
-    """For how long it takes a load before it is measured."""
+    """Time under load before measurement starts."""
     tls: ssl.SSLContext | None = None
-    """How a thin client speaks to it; None: in plain text."""
+    """The thin client's TLS context, or None for plain text."""
     java: JavaRun | None = None
-    """Its Java client, from the first load that needs one."""
+    """The Java client, started by the first load that needs it."""
     unconsumed = 0
     """Messages that the last `receive` run left in the backlog."""
     celery: Sequence[object] | None = None
-    """How to send to its Celery worker, from the first load that needs one."""
+    """The command that sends to the Celery worker, which is started by the first load that needs it."""
 
     @cached_property
     def clients(self) -> ExitStack:
-        """Ends the clients that are kept between runs."""
+        """Closes the clients that are kept between runs."""
         return ExitStack()
 
     @abstractmethod
     def processes(self) -> Mapping[str, int]:
-        """Name → pid of each node."""
+        """Return the pid of each node, by name."""
 
     def sends(self, body_bytes: int, *, batch: int = 1) -> tuple[Address, Dialect]:
-        """Where and how a thin client sends."""
+        """Return the address and dialect for sending with the thin client."""
         raise NotToBeHad("not measured with a thin client")
 
     def pulls(self, body_bytes: int, *, batch: int, messages: int) -> tuple[Address, Dialect]:
-        """Where and how a thin client reads; that many messages are there by then."""
+        """Store at least `messages` messages, and return the address and dialect for reading with the thin client."""
         raise NotToBeHad("not measured with a thin client")
 
     def library(self) -> Sequence[str]:
-        """The arguments of `bench.library`: client and address."""
+        """Return the arguments for `bench.library`: client and address."""
         raise NotToBeHad("not measured with its library")
 
     def celery_url(self) -> str:
-        """Celery's `broker_url`."""
+        """Return Celery's `broker_url`."""
         raise NotToBeHad("not measured with Celery")
 
     def namesrv(self, topic: str) -> str:
-        """The name server's address, for Apache's clients. The topic exists by then, with `QUEUES` queues."""
-        raise NotToBeHad("it does not speak RocketMQ's protocol")
+        """Ensure that `topic` exists with `QUEUES` queues, and return the name server's address."""
+        raise NotToBeHad("it does not support RocketMQ's protocol")
 
     def backlog(self) -> Sequence[str]:
-        """The arguments of `bench.consume`: client, address and a new consumer group. The backlog is there by then."""
+        """Fill the backlog, and return the arguments for `bench.consume`: client, address and a new consumer group."""
         raise NotToBeHad("not measured with its library")
 
 
 Open = Callable[[Path], AbstractContextManager[Peer]]
-"""Starts a broker with its state below a folder; ready when the block begins. Raises NotToBeHad."""
+"""Starts a broker with its data in a directory, and yields it once it is ready. Raises NotToBeHad."""
 
 
 class Processes:
-    """Child processes, each with a log file, all ended by their pids."""
+    """A set of child processes, each with a log file."""
 
-    def __init__(self, home: Path) -> None:
-        self.home = home
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, name: str, command: Sequence[object], *, env: Mapping[str, str] | None = None) -> None:
-        self.home.mkdir(parents=True, exist_ok=True)
-        with (self.home / f"{name}.log").open("ab") as log:
+        self.directory.mkdir(parents=True, exist_ok=True)
+        with (self.directory / f"{name}.log").open("ab") as log:
             self._running[name] = subprocess.Popen(
                 [str(word) for word in command],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                cwd=self.home,
+                cwd=self.directory,
                 env={**os.environ, **(env or {})},
                 start_new_session=True,
             )
@@ -110,11 +110,11 @@ class Processes:
         return {name: process.pid for name, process in self._running.items()}
 
     def check(self) -> None:
-        """Raises NotToBeHad with the last words of one that ended."""
+        """Raise NotToBeHad, with the end of its log, if a process has exited."""
         for name, process in self._running.items():
             if process.poll() is not None:
-                declared = (self.home / f"{name}.log").read_text(errors="replace").split()
-                raise NotToBeHad(f"{name} ended: {' '.join(declared)[-400:]}")
+                declared = (self.directory / f"{name}.log").read_text(errors="replace").split()
+                raise NotToBeHad(f"{name} exited: {' '.join(declared)[-400:]}")
 
     def stop(self) -> None:
         for process in self._running.values():
@@ -132,7 +132,7 @@ def fill_backlog(client: str, address: str, messages: int = BACKLOG) -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that nobody listens on, their two neighbours on both sides free too (RocketMQ takes some of those)."""
+    """Return unused ports with two free ports on each side, because RocketMQ also uses adjacent ports."""
     found: list[int] = []
     for port in range(20_000 + time.monotonic_ns() // 1000 % 900 * 10, 32_000, 10):
         if all(_free(port + near) for near in (-2, -1, 0, 1, 2)):
@@ -152,11 +152,11 @@ def _free(port: int) -> bool:
 
 
 def until(what: str, ready: Callable[[], bool], processes: Processes, *, within_s: float = 60.0) -> None:
-    """Wait for it. Raises NotToBeHad when it does not come, or a process ends."""
+    """Poll until `ready()` is true. Raise NotToBeHad on timeout, or if a process exits."""
     end = time.monotonic() + within_s
     while time.monotonic() < end:
         processes.check()
         if ready():
             return
         time.sleep(0.1)
-    raise NotToBeHad(f"{what}: not within {within_s:g} s")
+    raise NotToBeHad(f"timed out after {within_s:g} s waiting for {what}")

@@ -1,7 +1,7 @@
-"""RocketMQ 5's gRPC calls for the thin client: the same bytes go to trimq and to Apache's proxy.
+"""RocketMQ 5's gRPC calls for the thin client. trimq and Apache's proxy receive the same bytes.
 
-Requests cannot be built beforehand, since HTTP/2 packs headers by what was said before. The library that does it takes
-a few microseconds for each.
+Requests cannot be prebuilt, because HTTP/2 header compression is stateful. Encoding takes a few microseconds per
+request.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _SERVICE = b"/apache.rocketmq.v2.MessagingService/"
 
 
 class GrpcSends:
-    """SendMessage calls of one body size, each with an id of its own as clients give it."""
+    """SendMessage calls of one body size, each with a unique message id, as real clients send them."""
 
     def __init__(self, topic: str, body_bytes: int) -> None:
         self._topic = topic
@@ -48,21 +48,21 @@ class GrpcSends:
         self._request = pb.SendMessageRequest(messages=[message])
         self._http = ngh2.Connection(ngh2.Role.CLIENT)
         self._http.initiate_connection()
-        self._next = random.getrandbits(64) << 32  # an id that was sent before counts as a repeat
+        self._next = random.getrandbits(64) << 32  # a reused id would be deduplicated
         self._telemetry = 0
-        self._said: dict[int, bytes] = {}
+        self._received: dict[int, bytes] = {}
 
     def hello(self, link: socket.socket) -> None:
-        """Say what this client publishes, as they all do, and wait for the answer."""
+        """Send the producer's settings, as every client does, and wait for the response."""
         settings = pb.Settings(client_type=pb.PRODUCER)
         settings.publishing.topics.add(name=self._topic)
         settings.user_agent.language = pb.JAVA
         declared = pb.TelemetryCommand(settings=settings).SerializeToString()
         self._telemetry = self._call(b"Telemetry", declared, end=False)
-        while not self._said.get(self._telemetry):
+        while not self._received.get(self._telemetry):
             link.sendall(self._http.data_to_send())
             if not (data := link.recv(1 << 16)):
-                raise Refused("the server closed the connection before it said anything")
+                raise Refused("the server closed the connection without responding")
             self.settled(data)
         link.sendall(self._http.data_to_send())
 
@@ -85,11 +85,11 @@ class GrpcSends:
         for event in self._http.events():
             match event:
                 case ngh2.DataReceived():
-                    self._said[event.stream_id] = self._said.get(event.stream_id, b"") + event.data
+                    self._received[event.stream_id] = self._received.get(event.stream_id, b"") + event.data
                 case ngh2.StreamClosed() if event.stream_id != self._telemetry:
-                    response = pb.SendMessageResponse.FromString(self._said.pop(event.stream_id, b"")[5:])
+                    response = pb.SendMessageResponse.FromString(self._received.pop(event.stream_id, b"")[5:])
                     if response.status.code != Code.OK:
-                        raise Refused(response.status.message or "an answer without a status")
+                        raise Refused(response.status.message or "response without a status")
                     done += 1
         return done, done
 
@@ -100,17 +100,17 @@ class _Proxied(SyncedRocketMQ):
     about = f"{SyncedRocketMQ.about}, behind its gRPC proxy"
 
     def start_proxy(self) -> None:
-        """Once its brokers are there: it makes a topic with them, or ends."""
+        """Start the proxy. The brokers must be running, because it exits if it cannot create a topic on them."""
         self._grpc, remoting = free_ports(2)
-        home = self._home / "proxy"
-        home.mkdir(parents=True)
-        (home / "proxy.json").write_text(
+        directory = self._directory / "proxy"
+        directory.mkdir(parents=True)
+        (directory / "proxy.json").write_text(
             f'{{"rocketMQClusterName": "DefaultCluster", "namesrvAddr": "127.0.0.1:{self._namesrv}",'
             f' "grpcServerPort": {self._grpc}, "remotingListenPort": {remoting}}}'
         )
-        options = ["-Xms1g", "-Xmx1g", f"-Duser.home={home}", f"-Drocketmq.home.dir={home}"]
-        words = ["org.apache.rocketmq.proxy.ProxyStartup", "-pm", "cluster", "-pc", home / "proxy.json"]
-        words += ["-n", f"127.0.0.1:{self._namesrv}"]  # a part of it does not read the file
+        options = ["-Xms1g", "-Xmx1g", f"-Duser.home={directory}", f"-Drocketmq.home.dir={directory}"]
+        words = ["org.apache.rocketmq.proxy.ProxyStartup", "-pm", "cluster", "-pc", directory / "proxy.json"]
+        words += ["-n", f"127.0.0.1:{self._namesrv}"]  # part of the proxy ignores the file
         self.running.start("proxy", java("rocketmq-proxy", options, *words))
 
     def processes(self) -> dict[str, int]:
@@ -120,7 +120,7 @@ class _Proxied(SyncedRocketMQ):
         return ("127.0.0.1", self._grpc), GrpcSends("bench-read", body_bytes)
 
     def responses(self) -> bool:
-        """Whether the proxy takes a message."""
+        """Return whether the proxy accepts a message."""
         try:
             address, dialect = self.sends(1)
             with socket.create_connection(address, timeout=5) as link:
@@ -134,14 +134,14 @@ class _Proxied(SyncedRocketMQ):
 
 
 @contextmanager
-def rocketmq_proxy(home: Path) -> Iterator[RocketMQ]:
+def rocketmq_proxy(directory: Path) -> Iterator[RocketMQ]:
     check_alone()
-    peer = _Proxied(home)
+    peer = _Proxied(directory)
     try:
         peer.start()
-        until("a topic that takes messages", lambda: peer.fill(1), peer.running, within_s=150)
+        until("a writable topic", lambda: peer.fill(1), peer.running, within_s=150)
         peer.start_proxy()
-        until("a proxy that takes messages", peer.responses, peer.running, within_s=150)
+        until("the proxy to accept messages", peer.responses, peer.running, within_s=150)
         yield peer
     finally:
         peer.running.stop()

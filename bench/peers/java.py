@@ -1,6 +1,6 @@
-"""Kafka's and RocketMQ's own servers, and RocketMQ's client, from Maven Central: the newest releases that it has whole.
+"""The Kafka and RocketMQ servers and RocketMQ's clients, in the newest releases that are complete on Maven Central.
 
-`python -m bench.peers.java` fetches them; only that needs a network.
+`python -m bench.peers.java` downloads them. Only that step needs a network.
 """
 
 from __future__ import annotations
@@ -35,25 +35,25 @@ _FETCH_S = 900
 
 
 def java(name: str, options: Sequence[str], *words: object) -> list[str]:
-    """A command line with that server's class path. Raises NotToBeHad."""
+    """Return a `java` command line with the class path of `name`. Raise NotToBeHad if it cannot be downloaded."""
     return ["java", *options, "-cp", _classpath(name), *map(str, words)]
 
 
 def _classpath(name: str) -> str:
-    home = _HOME / f"{name}-{VERSIONS[name]}"
-    path = home / "classpath.txt"
+    directory = _HOME / f"{name}-{VERSIONS[name]}"
+    path = directory / "classpath.txt"
     if not path.exists():
         if shutil.which("mvn") is None or shutil.which("java") is None:
-            raise NotToBeHad("no java or mvn on this machine")
-        home.mkdir(parents=True, exist_ok=True)
-        (home / "pom.xml").write_text(_project(name))
+            raise NotToBeHad("java or mvn is not installed")
+        directory.mkdir(parents=True, exist_ok=True)
+        (directory / "pom.xml").write_text(_project(name))
         done = subprocess.run(
             ["mvn", "-B", "-q", _PLUGIN, "-Dmdep.outputFile=found.txt"],
-            cwd=home, capture_output=True, text=True, timeout=_FETCH_S,
+            cwd=directory, capture_output=True, text=True, timeout=_FETCH_S,
         )  # fmt: skip
         if done.returncode != 0:
-            raise NotToBeHad(f"Maven cannot have {name}: {' '.join(done.stdout.split())[:300]}")
-        (home / "found.txt").replace(path)
+            raise NotToBeHad(f"Maven cannot download {name}: {' '.join(done.stdout.split())[:300]}")
+        (directory / "found.txt").replace(path)
     return path.read_text().strip()
 
 

@@ -1,7 +1,7 @@
-"""Apache Kafka: three KRaft nodes, each broker and controller, one partition with three replicas.
+"""Apache Kafka: three KRaft nodes, each both broker and controller, and one partition with three replicas.
 
-A Kafka broker works through one connection's requests one by one and counts on clients that batch, so a thin client
-would do it wrong: it is measured with librdkafka (`confluent-kafka`), its fastest client for Python.
+A Kafka broker handles a connection's requests serially and relies on clients to batch, so the thin client would be
+unfair to it. It is measured with librdkafka (`confluent-kafka`), its fastest Python client.
 """
 
 from __future__ import annotations
@@ -17,25 +17,25 @@ from bench.peers.java import VERSIONS, java
 __all__ = ["kafka_flush"]
 
 _CLUSTER = "AAAAAAAAQACAAAAAAAAAAA"
-"""Base64 of a UUID, as the storage tool wants it."""
+"""The cluster id: a Base64 UUID, as the storage tool requires."""
 _JAVA = ("-Xms1G", "-Xmx1G", "-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20", "-XX:+ExplicitGCInvokesConcurrent",
          "-XX:InitiatingHeapOccupancyPercent=35", "-Djava.awt.headless=true")  # fmt: skip
-"""What its start script says."""
+"""The JVM options from Kafka's start script."""
 
 
 class Kafka(Peer):
     about = f"Kafka {VERSIONS['kafka']} (`log.flush.interval.messages=1`, `acks=all`)"
     warm_up_s = 30.0
 
-    def __init__(self, home: Path) -> None:
-        self._home = home
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         ports = free_ports(6)
         self._ports, self._controllers = ports[:3], ports[3:]
-        self.running = Processes(home)
+        self.running = Processes(directory)
         self._servers = ",".join(f"127.0.0.1:{port}" for port in self._ports)
 
     def _settings(self, at: int) -> Mapping[str, object]:
-        """Its makers' defaults, but for addresses, replicas and the sync before each acknowledgement."""
+        """Return the non-default settings: addresses, replication, and an fsync before each acknowledgement."""
         return {
             "process.roles": "broker,controller",
             "node.id": at,
@@ -43,15 +43,15 @@ class Kafka(Peer):
             "listeners": f"PLAINTEXT://127.0.0.1:{self._ports[at]},CONTROLLER://127.0.0.1:{self._controllers[at]}",
             "advertised.listeners": f"PLAINTEXT://127.0.0.1:{self._ports[at]}",
             "controller.listener.names": "CONTROLLER",
-            "log.dirs": self._home / f"n{at}",
+            "log.dirs": self._directory / f"n{at}",
             "min.insync.replicas": 2,
             "log.flush.interval.messages": 1,
         }
 
     def start(self) -> None:
-        self._home.mkdir(parents=True, exist_ok=True)
+        self._directory.mkdir(parents=True, exist_ok=True)
         for at in range(3):
-            path = self._home / f"n{at}.properties"
+            path = self._directory / f"n{at}.properties"
             path.write_text("".join(f"{key}={value}\n" for key, value in self._settings(at).items()))
             tool = java("kafka", [], "kafka.tools.StorageTool", "format", "-t", _CLUSTER, "-c", path)
             done = subprocess.run(tool, capture_output=True, text=True, timeout=60)
@@ -80,12 +80,12 @@ class Kafka(Peer):
 
 
 @contextmanager
-def kafka_flush(home: Path) -> Iterator[Kafka]:
+def kafka_flush(directory: Path) -> Iterator[Kafka]:
     try:
         import confluent_kafka  # noqa: F401
     except ImportError:
-        raise NotToBeHad("no confluent-kafka: pip install trimq[bench]") from None
-    peer = Kafka(home)
+        raise NotToBeHad("confluent-kafka is not installed: pip install trimq[bench]") from None
+    peer = Kafka(directory)
     try:
         peer.start()
         until("a topic with three replicas", peer.create, peer.running, within_s=90)

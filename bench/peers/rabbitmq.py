@@ -1,7 +1,7 @@
-"""RabbitMQ from the system's packages: three nodes, one quorum queue. Quorum queues sync before they confirm.
+"""RabbitMQ from the system's packages: three nodes and one quorum queue, which fsyncs before it confirms.
 
-The thin client publishes AMQP 0-9-1 frames built beforehand and reads confirmations, several at a time as the broker
-sends them; reading is by push with a prefetch window and cumulative acknowledgements, which is RabbitMQ's quickest way.
+The thin client publishes prebuilt AMQP 0-9-1 frames and reads the publisher confirms, which may be cumulative. It
+consumes by push, with a prefetch window and cumulative acknowledgements, which is RabbitMQ's fastest mode.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _short(text: bytes) -> bytes:
 
 
 class _Amqp:
-    """A connection with one open channel; cuts frames."""
+    """An AMQP connection with one open channel."""
 
     def __init__(self) -> None:
         self._rest = b""
@@ -60,11 +60,11 @@ class _Amqp:
             data = link.recv(1 << 16)
             if not data:
                 raise Refused("RabbitMQ closed the connection")
-            for kind, payload in self.cut(data):
+            for kind, payload in self.split(data):
                 if kind == 1 and payload[:4] == class_.to_bytes(2, "big") + method.to_bytes(2, "big"):
                     return payload[4:]
 
-    def cut(self, data: bytes) -> list[tuple[int, bytes]]:
+    def split(self, data: bytes) -> list[tuple[int, bytes]]:
         buffer = self._rest + data if self._rest else data
         at, size, found = 0, len(buffer), []
         while size - at >= 8:
@@ -98,9 +98,9 @@ class _Publishes(_Amqp):
         return self._request * count
 
     def settled(self, data: bytes) -> tuple[int, int]:
-        """Confirmations name a tag alone or all up to it; those beyond a hole count already, once."""
+        """Count confirms, which cover one tag or all up to it. A tag confirmed out of order is counted only once."""
         done = 0
-        for kind, payload in self.cut(data):
+        for kind, payload in self.split(data):
             if kind != 1 or payload[:4] != b"\x00\x3c\x00\x50":
                 if kind != 8:
                     raise Refused(f"RabbitMQ: {payload[:200]!r}")
@@ -121,7 +121,7 @@ class _Publishes(_Amqp):
 
 
 class _Deliveries(_Amqp):
-    """A consumer that acknowledges every half window; its `requests` are those acknowledgements."""
+    """A consumer that acknowledges after every half window. `requests` returns those acknowledgements."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -140,60 +140,60 @@ class _Deliveries(_Amqp):
         return _method(60, 80, self._tag.to_bytes(8, "big") + b"\x01")
 
     def settled(self, data: bytes) -> tuple[int, int]:
-        came = sum(1 for kind, payload in self.cut(data) if kind == 1 and payload[:4] == b"\x00\x3c\x00\x3c")
+        came = sum(1 for kind, payload in self.split(data) if kind == 1 and payload[:4] == b"\x00\x3c\x00\x3c")
         self._tag += came
         return int(self._tag - self._acked >= _PREFETCH // 2), came
 
 
 class RabbitMQ(Peer):
-    def __init__(self, home: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         program = next(iter(Path("/usr/lib/rabbitmq/lib").glob("rabbitmq_server-*/sbin/rabbitmq-server")), None)
         if program is None or shutil.which("epmd") is None:
-            raise NotToBeHad("no rabbitmq-server on this machine: apt install rabbitmq-server")
+            raise NotToBeHad("rabbitmq-server is not installed: apt install rabbitmq-server")
         self._bin = program.parent
         self.about = f"RabbitMQ {self._bin.parent.name.partition('-')[2]} (quorum queue, persistent, confirmed)"
-        self._home = home
+        self._directory = directory
         ports = free_ports(8)
         self._ports, self._links = ports[:3], ports[3:6]
         self._mapper, self._rank = ports[6:]
-        self.running = Processes(home)
+        self.running = Processes(directory)
 
     def _name(self, node: str) -> str:
         return f"{node}x{self._rank}@localhost"
 
     def _env(self, node: str) -> dict[str, str]:
-        home, at = self._home / node, _NODES.index(node)
+        directory, at = self._directory / node, _NODES.index(node)
         return {
-            "HOME": str(self._home),
+            "HOME": str(self._directory),
             "RABBITMQ_NODENAME": self._name(node),
             "RABBITMQ_NODE_PORT": str(self._ports[at]),
             "RABBITMQ_NODE_IP_ADDRESS": "127.0.0.1",
             "RABBITMQ_DIST_PORT": str(self._links[at]),
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-kernel inet_dist_use_interface {127,0,0,1}",
-            "RABBITMQ_MNESIA_BASE": str(home),
-            "RABBITMQ_LOG_BASE": str(home),
-            "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._home / "plugins"),
-            "RABBITMQ_CONFIG_FILE": str(home / "rabbitmq"),
-            "RABBITMQ_CONF_ENV_FILE": str(home / "none.conf"),
-            "RABBITMQ_PID_FILE": str(home / "pid"),
+            "RABBITMQ_MNESIA_BASE": str(directory),
+            "RABBITMQ_LOG_BASE": str(directory),
+            "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._directory / "plugins"),
+            "RABBITMQ_CONFIG_FILE": str(directory / "rabbitmq"),
+            "RABBITMQ_CONF_ENV_FILE": str(directory / "none.conf"),
+            "RABBITMQ_PID_FILE": str(directory / "pid"),
             "ERL_EPMD_PORT": str(self._mapper),
             "ERL_EPMD_ADDRESS": "127.0.0.1",
         }
 
     def start(self) -> None:
-        self._home.mkdir(parents=True, exist_ok=True)
+        self._directory.mkdir(parents=True, exist_ok=True)
         self.running.start("epmd", ["epmd"], env=self._env("n0"))
-        (self._home / "plugins").write_text("[].\n")
-        cookie = self._home / ".erlang.cookie"
+        (self._directory / "plugins").write_text("[].\n")
+        cookie = self._directory / ".erlang.cookie"
         cookie.write_text("trimqbench")
         cookie.chmod(0o400)
         lines = ["cluster_formation.peer_discovery_backend = classic_config", "loopback_users = none"]
         lines += [f"cluster_formation.classic_config.nodes.{n + 1} = {self._name(e)}" for n, e in enumerate(_NODES)]
         lines += ["cluster_formation.randomized_startup_delay_range.max = 1"]
         for node in _NODES:
-            home = self._home / node
-            home.mkdir()
-            (home / "rabbitmq.conf").write_text("\n".join(lines) + "\n")
+            directory = self._directory / node
+            directory.mkdir()
+            (directory / "rabbitmq.conf").write_text("\n".join(lines) + "\n")
             self.running.start(node, [self._bin / "rabbitmq-server"], env=self._env(node))
 
     def joined(self) -> bool:
@@ -202,7 +202,7 @@ class RabbitMQ(Peer):
         return done.returncode == 0
 
     def declare(self) -> bool:
-        """The quorum queue; who declares it leads it."""
+        """Declare the quorum queue on the first node, which makes that node its leader."""
         kind = _short(b"x-queue-type") + b"S" + len(b"quorum").to_bytes(4, "big") + b"quorum"
         durable = b"\x02"
         link = _Amqp()
@@ -220,7 +220,7 @@ class RabbitMQ(Peer):
         return "127.0.0.1", self._ports[0]
 
     def processes(self) -> Mapping[str, int]:
-        """The Erlang machines; what they fork for a moment has their name too, and comes after them."""
+        """Return the pids of the Erlang VMs. Their short-lived forks have the same name, but are listed later."""
         pids = self.running.pids()
         return {
             node: next(each.pid for each in _below(pids[node]) if each.name().startswith("beam")) for node in _NODES
@@ -234,7 +234,7 @@ class RabbitMQ(Peer):
         return self._address, _Publishes(body_bytes)
 
     def pulls(self, body_bytes: int, *, batch: int, messages: int) -> tuple[Address, Dialect]:
-        """What is in the queue by then is read and gone, so it is filled for every run."""
+        """Refill the queue for every run, because consuming removes its messages."""
         drive(self._address, _Publishes(body_bytes), window=2048, messages=messages + _PREFETCH)
         return self._address, _Deliveries()
 
@@ -247,7 +247,7 @@ class RabbitMQ(Peer):
 
 
 def _below(pid: int) -> list[psutil.Process]:
-    """A process of ours and all that it started."""
+    """Return a process and all its descendants."""
     try:
         above = psutil.Process(pid)
         return [above, *above.children(recursive=True)]
@@ -256,8 +256,8 @@ def _below(pid: int) -> list[psutil.Process]:
 
 
 @contextmanager
-def rabbitmq(home: Path) -> Iterator[RabbitMQ]:
-    peer = RabbitMQ(home)
+def rabbitmq(directory: Path) -> Iterator[RabbitMQ]:
+    peer = RabbitMQ(directory)
     try:
         peer.start()
         until("three nodes online", peer.joined, peer.running, within_s=120)

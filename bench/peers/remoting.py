@@ -1,7 +1,7 @@
-"""RocketMQ's remoting protocol for the thin client: the same bytes go to trimq and to Apache's brokers.
+"""RocketMQ's remoting protocol for the thin client. trimq and Apache's brokers receive the same bytes.
 
-Sends are SEND_MESSAGE_V2 with a JSON header, as Java clients write them; batches and pulls likewise. `Sends`
-carry no unique ids: the other brokers' thin clients send none either.
+Sends are SEND_MESSAGE_V2 with a JSON header, as Java clients write them, and so are batches and pulls in their own
+codes. `Sends` has no unique ids, because the thin clients of the other brokers send none either.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from trimq.wire.signature import Credentials
 __all__ = ["Pulls", "Sends", "SendsWithIds"]
 
 _FIRST = 1_000_000_000
-"""Opaques have ten digits, so that a request is built by one join."""
+"""The first opaque. All have ten digits, so the header has a fixed size and a request is built with one join."""
 _WORD = Struct(">I")
 _WORDS = Struct(">II")
 _OK = b'{"code":0,'
@@ -29,16 +29,16 @@ _TAIL = b',"serializeTypeCurrentRPC":"JSON","version":453}'
 
 
 class _Frames:
-    """Cuts what is received into frames."""
+    """Splits the received bytes into frames."""
 
     def __init__(self) -> None:
         self._rest = b""
 
     def hello(self, link: socket.socket) -> None:
-        """Nothing: the first request may come at once."""
+        """Do nothing: the protocol has no handshake."""
 
-    def cut(self, data: bytes) -> list[tuple[bytes, int, int]]:
-        """(buffer, begin, end) of every whole frame, length word left out."""
+    def split(self, data: bytes) -> list[tuple[bytes, int, int]]:
+        """Return (buffer, begin, end) for each complete frame, excluding its length prefix."""
         buffer = self._rest + data if self._rest else data
         at, size = 0, len(buffer)
         found = []
@@ -73,16 +73,16 @@ class Sends(_Frames):
         header = b'{"code":%d,"extFields":%b,"flag":0,"language":"JAVA","opaque":' % (code, fields)
         size = len(header) + 10 + len(_TAIL)
         self._before = _WORDS.pack(4 + size + len(body), size) + header
-        self._behind = _TAIL + body
+        self._after = _TAIL + body
 
     def requests(self, count: int) -> bytes:
         first = self._next
         self._next += count
-        before, behind = self._before, self._behind
-        return b"".join([part for n in range(first, first + count) for part in (before, b"%d" % n, behind)])
+        before, after = self._before, self._after
+        return b"".join([part for n in range(first, first + count) for part in (before, b"%d" % n, after)])
 
     def settled(self, data: bytes) -> tuple[int, int]:
-        frames = self.cut(data)
+        frames = self.split(data)
         for buffer, begin, end in frames:
             if not buffer.startswith(_OK, begin + 4):
                 raise Refused(buffer[begin + 4 : min(end, begin + 400)].decode(errors="replace"))
@@ -90,7 +90,7 @@ class Sends(_Frames):
 
 
 class SendsWithIds(Sends):
-    """Sends as applications make them: each with a unique id, a tag and a key, to `QUEUES` queues in turn."""
+    """Realistic sends, each with a unique id, a tag and a key, to `QUEUES` queues round-robin."""
 
     def __init__(self, topic: str, body_bytes: int) -> None:
         super().__init__(topic, body_bytes)
@@ -112,7 +112,7 @@ class SendsWithIds(Sends):
 
 
 class Pulls(_Frames):
-    """Pulls of one queue from offset 0 on, a fixed number of messages each; starts over at the end."""
+    """Fixed-size pulls from one queue, starting at offset 0 and wrapping around at the end."""
 
     def __init__(self, topic: str, *, batch: int, messages: int) -> None:
         super().__init__()
@@ -136,7 +136,7 @@ class Pulls(_Frames):
         return b"".join(made)
 
     def settled(self, data: bytes) -> tuple[int, int]:
-        frames = self.cut(data)
+        frames = self.split(data)
         messages = 0
         for buffer, begin, end in frames:
             at = begin + 4 + (_WORD.unpack_from(buffer, begin)[0] & 0xFFFFFF)

@@ -1,4 +1,4 @@
-"""Apache RocketMQ: a master with two slaves. The thin client speaks the same bytes to it as to trimq."""
+"""Apache RocketMQ: a master with two slaves. The thin client sends it the same bytes as it sends to trimq."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _JAVA = (
     "--add-opens=java.base/java.nio=ALL-UNNAMED", "--add-opens=java.base/sun.nio.ch=ALL-UNNAMED",
     "--add-exports=java.base/sun.nio.ch=ALL-UNNAMED", "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
 )  # fmt: skip
-"""What its start script says, but for a heap of 8 GiB each, which three nodes on one machine cannot have."""
+"""The JVM options from RocketMQ's start script, except for its 8 GiB heap, which is too large for three local nodes."""
 _TOPIC = "bench-read"
 
 
@@ -35,13 +35,13 @@ class RocketMQ(Peer):
     about = f"RocketMQ {VERSIONS['rocketmq']} (master and two slaves)"
     warm_up_s = 15.0
     settings: Mapping[str, object] = MappingProxyType({})
-    """Of its brokers, beside those that every run needs."""
+    """Extra broker settings."""
 
-    def __init__(self, home: Path) -> None:
-        self._home = home
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._namesrv, *ports = free_ports(7)
         self._ports, self._replication = ports[:3], ports[3:]
-        self.running = Processes(home)
+        self.running = Processes(directory)
         self._filled = 0
         self._topics: set[str] = set()
 
@@ -57,9 +57,9 @@ class RocketMQ(Peer):
                 "listenPort": self._ports[at],
                 "haListenPort": self._replication[at],
                 "namesrvAddr": f"127.0.0.1:{self._namesrv}",
-                "waitTimeMillsInSendQueue": 10_000,  # on a busy machine it would refuse sends
-                "storePathRootDir": self._home / node / "store",
-                "storePathCommitLog": self._home / node / "store" / "commitlog",
+                "waitTimeMillsInSendQueue": 10_000,  # or it rejects sends on a busy machine
+                "storePathRootDir": self._directory / node / "store",
+                "storePathCommitLog": self._directory / node / "store" / "commitlog",
                 **self.settings,
             }
             if at:
@@ -67,11 +67,11 @@ class RocketMQ(Peer):
             self._run(node, "broker.BrokerStartup", settings)
 
     def _run(self, name: str, main: str, settings: Mapping[str, object]) -> None:
-        home = self._home / name
-        home.mkdir(parents=True)
-        path = home / "server.conf"
+        directory = self._directory / name
+        directory.mkdir(parents=True)
+        path = directory / "server.conf"
         path.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
-        options = [*_JAVA, f"-Duser.home={home}", f"-Drocketmq.home.dir={home}"]
+        options = [*_JAVA, f"-Duser.home={directory}", f"-Drocketmq.home.dir={directory}"]
         self.running.start(name, java("rocketmq", options, f"org.apache.rocketmq.{main}", "-c", path))
 
     def fill(self, messages: int) -> bool:
@@ -84,7 +84,7 @@ class RocketMQ(Peer):
         try:
             trio.run(topic)
             drive(self._address, Sends(_TOPIC, 1024, batch=32), window=1, messages=messages)
-        except (TrimqError, Refused, trio.TooSlowError, OSError):  # a synchronous master refuses until a slave is there
+        except (TrimqError, Refused, trio.TooSlowError, OSError):  # a sync master needs a slave first
             return False
         return True
 
@@ -125,18 +125,20 @@ class SyncedRocketMQ(RocketMQ):
 
 
 def check_alone() -> None:
-    """Raises NotToBeHad where others could reach it."""
+    """Raise NotToBeHad unless loopback is the only network interface, so that other hosts cannot connect."""
     if [name for _, name in socket.if_nameindex()] != ["lo"]:
-        raise NotToBeHad("it listens on every address, and this machine has no `unshare` to give it loopback only")
+        raise NotToBeHad(
+            "RocketMQ listens on all interfaces, and `unshare` is not available to restrict it to loopback"
+        )
 
 
 @contextmanager
-def rocketmq(home: Path, kind: type[RocketMQ] = RocketMQ) -> Iterator[RocketMQ]:
+def rocketmq(directory: Path, kind: type[RocketMQ] = RocketMQ) -> Iterator[RocketMQ]:
     check_alone()
-    peer = kind(home)
+    peer = kind(directory)
     try:
         peer.start()
-        until("a topic that takes messages", partial(peer.fill, 1), peer.running, within_s=150)
+        until("a writable topic", partial(peer.fill, 1), peer.running, within_s=150)
         yield peer
     finally:
         peer.running.stop()

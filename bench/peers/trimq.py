@@ -1,4 +1,4 @@
-"""trimq itself: the processes that `deploy/run3.sh` starts, one replica group, led by the first node."""
+"""trimq: the processes that `deploy/run3.sh` starts, with one replica group led by the first node."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from trimq.wire.signature import Credentials
 __all__ = ["PURE", "opener"]
 
 _SETTLED_WITHIN_S = 60.0
-"""A leader that was elected in a second term hands over after half a minute."""
+"""Long enough for a leader elected in a later term to transfer leadership, which it does after 30 s."""
 PURE = Path(__file__).with_name("pure")
-"""As `source` of `opener`: without what is compiled."""
+"""Pass this as `source` to `opener` to disable the compiled modules."""
 
 
 class Trimq(Peer):
-    """One cluster of ours."""
+    """A trimq cluster."""
 
     def __init__(self, cluster: LocalCluster, about: str, account: Credentials | None, *, grpc: bool) -> None:
         self.about = about
@@ -44,17 +44,17 @@ class Trimq(Peer):
         self._groups = 0
 
     def leader(self) -> Address:
-        """The preferred node, once it leads: so no hand-over falls into a measurement."""
+        """Wait until the preferred node is leader, so that no transfer disturbs a measurement. Return its address."""
         end = time.monotonic() + _SETTLED_WITHIN_S
         while status.query(self.cluster)[self.cluster.groups[0]].leader != self.cluster.nodes[0]:
             if time.monotonic() > end:
-                raise NotToBeHad(f"{self.cluster.nodes[0]} does not lead")
+                raise NotToBeHad(f"{self.cluster.nodes[0]} did not become leader")
             time.sleep(0.1)
         host, _, port = self.cluster.client_address(self.cluster.nodes[0], self.cluster.groups[0]).rpartition(":")
         return host, int(port)
 
     def processes(self) -> Mapping[str, int]:
-        """The leader first."""
+        """Return the pid of each node, the leader's first."""
         return {node: self.cluster.pids[node] for node in self.cluster.nodes}
 
     def create_topic(self, name: str, queues: int = 1) -> None:
@@ -100,7 +100,7 @@ class Trimq(Peer):
 
 
 class _Plain(LocalCluster):
-    """Servers of whichever version is found first: `python -m broker` starts all of them."""
+    """Starts the servers with `python -m broker`, which works for whichever version is first on the path."""
 
     def command(self, process: str) -> list[str]:
         return [word for word in super().command(process) if word != "trimq.servers"]
@@ -116,25 +116,26 @@ def opener(
     tls: bool = False,
     grpc: bool = False,
 ) -> Open:
-    """A cluster of ours; `extra` are configuration keys, in `source` its processes look for modules first.
+    """Return an opener for a trimq cluster.
 
-    With an `account` everybody has to log in, with `tls` the thin client encrypts, with `grpc` it speaks that.
+    `extra` has configuration keys, and `source` becomes the servers' PYTHONPATH. `account` enables authentication.
+    `tls` and `grpc` select the thin client's protocol.
     """
 
     @contextmanager
-    def opened(home: Path) -> Iterator[Trimq]:
+    def opened(directory: Path) -> Iterator[Trimq]:
         keys = dict(extra or {})
         if account is not None:
             keys["initAuthenticationUser"] = json.dumps({"username": account.user, "password": account.secret})
-            os.environ |= {"TRIMQ_USER": account.user, "TRIMQ_SECRET": account.secret}  # for whoever asks it
+            os.environ |= {"TRIMQ_USER": account.user, "TRIMQ_SECRET": account.secret}  # for the harness's clients
         if tls:
-            certs = [sys.executable, "-m", "trimq.cli", "certs", f"{home}-certs", "127.0.0.1"]
+            certs = [sys.executable, "-m", "trimq.cli", "certs", f"{directory}-certs", "127.0.0.1"]
             subprocess.run(certs, check=True, capture_output=True)
-            keys["tls.server.certPath"] = f"{home}-certs/127.0.0.1.pem"
-            keys["tls.server.keyPath"] = f"{home}-certs/127.0.0.1.key"
-        cluster = _Plain.create(home, base_port=0, groups=1, flush=flush, extra=keys)
+            keys["tls.server.certPath"] = f"{directory}-certs/127.0.0.1.pem"
+            keys["tls.server.keyPath"] = f"{directory}-certs/127.0.0.1.key"
+        cluster = _Plain.create(directory, base_port=0, groups=1, flush=flush, extra=keys)
         peer = Trimq(cluster, about, account, grpc=grpc)
-        peer.tls = client_context(f"{home}-certs/ca.pem") if tls else None
+        peer.tls = client_context(f"{directory}-certs/ca.pem") if tls else None
         try:
             with _import_from(source):
                 cluster.start()
@@ -150,7 +151,7 @@ def opener(
 
 @contextmanager
 def _import_from(source: Path | None) -> Iterator[None]:
-    """Child processes started meanwhile look for modules there first."""
+    """Set PYTHONPATH to `source` for child processes started in the block."""
     before = os.environ.get("PYTHONPATH")
     if source is not None:
         os.environ["PYTHONPATH"] = str(source)

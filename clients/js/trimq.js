@@ -11,24 +11,25 @@
  *     await orders.close();
  *     await mq.close();
  *
- * The page's origin must be in `webSocketAllowedOrigins` of name servers and brokers. What it speaks is RocketMQ's
- * remoting protocol, one frame per WebSocket message; to the brokers it is a client like any other, member of a
- * consumer group beside members in other languages. A send is repeated with the same unique id to the same queues'
- * group until it is acknowledged or `timeout` is over, so a failover stores it once; a handler that throws has its
- * message delivered again later (`attempt` counts).
+ * The page's origin must be in `webSocketAllowedOrigins` on the name servers and brokers. The protocol is RocketMQ's
+ * remoting protocol, with one frame per WebSocket message, so a page can share a consumer group with clients in other
+ * languages.
+ *
+ * A send is retried with the same unique id and replica group until it is acknowledged or `timeout` expires, so a
+ * failover does not duplicate it. If a handler throws, its message is redelivered later, with a higher `attempt`.
  */
 
 const Code = Object.freeze({
   PULL: 11, QUERY_OFFSET: 14, UPDATE_OFFSET: 15, MAX_OFFSET: 30, HEARTBEAT: 34, UNREGISTER: 35, SEND_BACK: 36,
   CONSUMER_LIST: 38, IDS_CHANGED: 40, ROUTE: 105, SEND: 310,
 });
-const Answer = Object.freeze({
+const ResponseCode = Object.freeze({
   OK: 0, FLUSH_DISK_TIMEOUT: 10, SLAVE_NOT_AVAILABLE: 11, FLUSH_SLAVE_TIMEOUT: 12, ILLEGAL: 13, NO_PERMISSION: 16,
   TOPIC_NOT_EXIST: 17, PULL_NOT_FOUND: 19, PULL_RETRY_NOW: 20, PULL_OFFSET_MOVED: 21, QUERY_NOT_FOUND: 22,
 });
-const STORED = new Set([Answer.OK, Answer.FLUSH_DISK_TIMEOUT, Answer.SLAVE_NOT_AVAILABLE, Answer.FLUSH_SLAVE_TIMEOUT]);
-const OK_ONLY = new Set([Answer.OK]);
-const FINAL = new Set([Answer.ILLEGAL, Answer.NO_PERMISSION, Answer.TOPIC_NOT_EXIST]);
+const STORED = new Set([ResponseCode.OK, ResponseCode.FLUSH_DISK_TIMEOUT, ResponseCode.SLAVE_NOT_AVAILABLE, ResponseCode.FLUSH_SLAVE_TIMEOUT]);
+const OK_ONLY = new Set([ResponseCode.OK]);
+const FINAL = new Set([ResponseCode.ILLEGAL, ResponseCode.NO_PERMISSION, ResponseCode.TOPIC_NOT_EXIST]);
 const TEMPLATE_TOPIC = "TBW102";
 const GATEWAY_OFFSET = 4;
 const VERSION = 479;
@@ -44,7 +45,7 @@ const utf8 = new TextEncoder();
 const text = new TextDecoder();
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** What went wrong; `code` is the broker's answer, or 0 where none came. */
+/** A failed operation. `code` is the broker's response code, or 0 if there was no response. */
 export class TrimqError extends Error {
   constructor(message, code = 0) {
     super(message);
@@ -53,7 +54,7 @@ export class TrimqError extends Error {
   }
 }
 
-/** The connection was lost, or no answer came: whether the other side acted is not known. */
+/** The connection was lost or the request timed out. The server may or may not have processed the request. */
 export class ConnectionLost extends TrimqError {
   constructor(message) {
     super(message);
@@ -88,7 +89,7 @@ export function decodeFrame(buffer) {
   };
 }
 
-// --- Messages as they stand in the log (docs/protocol.md 6.1)
+// --- Messages in the log's record format (docs/protocol.md 6.1)
 
 const NAME_END = "\x01";
 const PAIR_END = "\x02";
@@ -107,7 +108,7 @@ async function inflate(bytes) {
   return new Uint8Array(await new Response(stream).arrayBuffer());
 }
 
-/** One message, as handlers get it. */
+/** A received message, as passed to handlers. */
 export class Message {
   constructor(fields) {
     Object.assign(this, fields);
@@ -142,7 +143,7 @@ export async function decodeMessages(bytes, broker = "") {
     const properties = parseProperties(text.decode(bytes.subarray(at + 2, at + 2 + view.getInt16(at))));
     if (sysFlag & 1) {
       if ((sysFlag & 0x700) === 0 || (sysFlag & 0x700) === 0x300) body = await inflate(body);
-      else properties.COMPRESSION = (sysFlag & 0x700) === 0x100 ? "lz4" : "zstd"; // browsers cannot: handed over as it is
+      else properties.COMPRESSION = (sysFlag & 0x700) === 0x100 ? "lz4" : "zstd"; // unsupported in browsers: left compressed
     }
     messages.push(new Message({
       topic: properties.RETRY_TOPIC ?? topic, body, properties, tag: properties.TAGS ?? null,
@@ -168,7 +169,7 @@ class Link {
     this.socket.binaryType = "arraybuffer";
     this.socket.onmessage = (event) => this.#receive(event.data);
     this.opened = new Promise((resolve, reject) => {
-      const timer = setTimeout(() => this.close(`${url} does not answer`), CONNECT_MS);
+      const timer = setTimeout(() => this.close(`timed out connecting to ${url}`), CONNECT_MS);
       this.socket.onopen = () => { clearTimeout(timer); resolve(this); };
       this.socket.onclose = (event) => {
         clearTimeout(timer);
@@ -177,7 +178,7 @@ class Link {
         reject(new ConnectionLost(`${url}: ${why}`));
       };
     });
-    this.opened.catch(() => {}); // whoever waits gets it; nobody may be waiting
+    this.opened.catch(() => {}); // avoid an unhandled rejection if no request is waiting
   }
 
   async request(code, ext, body, timeout = REQUEST_MS) {
@@ -187,7 +188,7 @@ class Link {
     return new Promise((resolve, reject) => {
       const timer = setTimeout(() => {
         this.waiting.delete(opaque);
-        reject(new ConnectionLost(`${this.url} did not answer within ${timeout} ms`));
+        reject(new ConnectionLost(`${this.url} did not respond within ${timeout} ms`));
       }, timeout);
       this.waiting.set(opaque, { resolve, reject, timer });
       this.socket.send(encodeFrame({ code, ext, opaque }, body));
@@ -236,7 +237,7 @@ class Link {
 
 // --- The client
 
-/** `host:port` of a route → the URL of the gateway that belongs to it. */
+/** Return the URL of the WebSocket gateway for a broker's `host:port`. */
 export function gatewayOf(address) {
   const at = address.lastIndexOf(":");
   const host = address.slice(0, at);
@@ -244,14 +245,14 @@ export function gatewayOf(address) {
 }
 
 /**
- * A client of one cluster.
+ * Connect to a cluster, and resolve with a client.
  *
- * `nameServers`: URLs of the name servers' gateways, one or several. `gateway`: maps a broker's `host:port` to the URL
- * under which this page reaches it; by default the same host, port + 4. `timeout`: ms that a call may take.
+ * `nameServers` is the URL of a name server's gateway, or an array of them. `gateway` maps a broker's `host:port` to a
+ * URL that this page can reach; the default is the same host, port + 4. `timeout` limits each call, in milliseconds.
  */
 export async function connect(nameServers, { gateway = gatewayOf, timeout = 10_000 } = {}) {
   const client = new Client([nameServers].flat(), gateway, timeout);
-  await client.ask(Code.ROUTE, { topic: TEMPLATE_TOPIC, acceptStandardJsonOnly: "true" });
+  await client.requestNameServer(Code.ROUTE, { topic: TEMPLATE_TOPIC, acceptStandardJsonOnly: "true" });
   return client;
 }
 
@@ -263,19 +264,19 @@ class Client {
     this.nameServers = nameServers;
     this.gateway = gateway;
     this.links = new Map();
-    this.leaders = new Map(); // broker name → { addr, term }, from answers
+    this.leaders = new Map(); // broker name → { addr, term }, from responses
     this.routes = new Map(); // topic → { at, groups }
     this.subscriptions = new Set();
     this.turn = Math.floor(Math.random() * 1024);
     this.count = 0;
-    this.beat = setInterval(() => this.heartbeat(), REFRESH_MS);
+    this.heartbeatTimer = setInterval(() => this.heartbeat(), REFRESH_MS);
   }
 
   /**
-   * Store one message; resolves when it is acknowledged, on a majority of disks where the group is replicated by Raft.
+   * Send one message. Resolves when it is acknowledged; with Raft, it is then on a majority of the replicas' disks.
    *
-   * `body`: text, bytes, or anything JSON can write. Rejects with `TrimqError`: the broker's refusal, or that the
-   * outcome is unknown when the time is over.
+   * `body` is a string, bytes, or any value that can be encoded as JSON. Rejects with `TrimqError` if the broker refuses
+   * the message, or if `timeout` expires, in which case the message may have been stored.
    */
   async send(topic, body, { tag, keys = [], orderKey, delayLevel, properties = {}, timeout = this.timeout } = {}) {
     const bytes = toBytes(body);
@@ -287,7 +288,7 @@ class Client {
     if (orderKey) pairs.__SHARDINGKEY = orderKey;
     if (delayLevel) pairs.DELAY = String(delayLevel);
     for (const [name, value] of Object.entries(pairs)) {
-      if (/[\x01\x02]/.test(name + value)) throw new TrimqError(`property ${name}: characters 1 and 2 separate properties`);
+      if (/[\x01\x02]/.test(name + value)) throw new TrimqError(`property ${name}: the characters U+0001 and U+0002 are reserved as separators`);
     }
     const until = Date.now() + timeout;
     const queue = await this.#queueFor(topic, orderKey, until);
@@ -296,17 +297,17 @@ class Client {
       h: "0", i: Object.entries(pairs).map(([k, v]) => k + NAME_END + v).join(PAIR_END), j: "0", k: "false", m: "false",
       n: queue.group.name,
     };
-    // Repeated to this group only: its log knows the id, another group's does not.
-    const answer = await this.call(queue.group.name, Code.SEND, ext, bytes, { until, done: STORED });
-    return { id, topic, broker: queue.group.name, queue: Number(answer.ext.queueId), offset: Number(answer.ext.queueOffset) };
+    // Retry only in this replica group, because no other could deduplicate the id.
+    const response = await this.call(queue.group.name, Code.SEND, ext, bytes, { until, done: STORED });
+    return { id, topic, broker: queue.group.name, queue: Number(response.ext.queueId), offset: Number(response.ext.queueOffset) };
   }
 
   /**
-   * Be handed the messages of a topic, each queue's one after the other; resolves when reading has begun.
+   * Call `handler` for each message of a topic, in order within each queue. Resolves once consuming has started.
    *
-   * `mode` "cluster": the members of `group` share the messages, and its progress is kept by the brokers. "broadcast":
-   * this page gets all of them. `tags`: an expression such as "paid || shipped". `start` "last" or "first": where
-   * queues begin that the group has never read.
+   * With `mode` "cluster", the members of `group` share the messages and the brokers store its offsets. With "broadcast",
+   * this page receives every message. `tags` is a filter such as "paid || shipped". `start` ("last" or "first") is the
+   * starting position in queues without a committed offset.
    */
   async subscribe(topic, { group, mode = "cluster", tags = "*", start = "last" }, handler) {
     const subscription = new Subscription(this, { topic, group, mode, tags, start, handler });
@@ -323,15 +324,15 @@ class Client {
   /** Close all subscriptions and connections. */
   async close() {
     this.closed = true;
-    clearInterval(this.beat);
+    clearInterval(this.heartbeatTimer);
     await Promise.allSettled([...this.subscriptions].map((each) => each.close()));
     for (const link of this.links.values()) link.close();
   }
 
   // Routes
 
-  /** A name server's answer. */
-  async ask(code, ext) {
+  /** Send a request to the first name server that responds. */
+  async requestNameServer(code, ext) {
     let last = new ConnectionLost("no name server");
     for (let tried = 0; tried < this.nameServers.length; tried++) {
       try {
@@ -344,22 +345,22 @@ class Client {
     throw last;
   }
 
-  /** The groups that hold a topic; null when no broker has it. */
+  /** Return the replica groups that host a topic, or null if it does not exist. */
   async route(topic, { fresh = false } = {}) {
     const known = this.routes.get(topic);
     if (known && !fresh && Date.now() - known.at < REFRESH_MS) return known.groups;
-    let answer;
+    let response;
     try {
-      answer = await this.ask(Code.ROUTE, { topic, acceptStandardJsonOnly: "true" });
+      response = await this.requestNameServer(Code.ROUTE, { topic, acceptStandardJsonOnly: "true" });
     } catch (error) {
-      if (known) return known.groups; // an old route is better than none
+      if (known) return known.groups; // a stale route is better than none
       throw error;
     }
-    // Brokers name their leader by its registered address; for some networks routes name another one.
-    this.advertised = new Map(answer.ext.advertised?.split(";").map((pair) => pair.split("=")));
-    if (answer.code === Answer.TOPIC_NOT_EXIST) return known?.groups ?? null;
-    if (answer.code !== Answer.OK) throw new TrimqError(answer.remark, answer.code);
-    const data = JSON.parse(text.decode(answer.body));
+    // Leader hints use the registered address, but the route may advertise a different one to this network.
+    this.advertised = new Map(response.ext.advertised?.split(";").map((pair) => pair.split("=")));
+    if (response.code === ResponseCode.TOPIC_NOT_EXIST) return known?.groups ?? null;
+    if (response.code !== ResponseCode.OK) throw new TrimqError(response.remark, response.code);
+    const data = JSON.parse(text.decode(response.body));
     const brokers = new Map(data.brokerDatas.map((broker) => [broker.brokerName, broker.brokerAddrs]));
     const groups = data.queueDatas
       .filter((queues) => brokers.has(queues.brokerName))
@@ -376,19 +377,19 @@ class Client {
     let groups = await this.route(topic);
     if (!groups?.length) {
       groups = (await this.route(TEMPLATE_TOPIC))?.map((group) => ({ ...group, writes: Math.min(4, group.writes) }));
-      this.#freshenSoon(topic);
+      this.#refreshSoon(topic);
     }
-    if (!groups?.length) throw new TrimqError(`no broker has the topic ${topic}, and none creates topics by itself`);
+    if (!groups?.length) throw new TrimqError(`topic ${topic} does not exist, and automatic topic creation is off`);
     const queues = groups
       .filter((group) => group.perm & 2)
       .flatMap((group) => Array.from({ length: group.writes }, (_, id) => ({ group, id })));
-    if (!queues.length) throw new TrimqError(`the topic ${topic} has no queue to write to`);
+    if (!queues.length) throw new TrimqError(`topic ${topic} has no writable queue`);
     if (orderKey) return queues[Math.abs(javaHash(orderKey)) % queues.length];
     queues.sort((a, b) => a.id - b.id || (a.group.name < b.group.name ? -1 : 1));
     return queues[this.turn++ % queues.length];
   }
 
-  #freshenSoon(topic) {
+  #refreshSoon(topic) {
     setTimeout(() => { if (!this.closed) this.route(topic, { fresh: true }).catch(() => {}); }, 300);
   }
 
@@ -397,14 +398,14 @@ class Client {
   link(url) {
     let link = this.links.get(url);
     if (!link || link.closed) {
-      link = new Link(url, (command) => this.#asked(command));
+      link = new Link(url, (command) => this.#handleRequest(command));
       this.links.set(url, link);
       link.opened.then(() => this.heartbeat(link), () => {});
     }
     return link;
   }
 
-  /** Addresses of a group, best first. */
+  /** Return the addresses of a replica group, the likely leader first. */
   #targets(name) {
     const addresses = {};
     for (const { groups } of this.routes.values()) {
@@ -415,20 +416,20 @@ class Client {
     return [...new Set([...(hint ? [hint] : []), ...sorted])];
   }
 
-  /** Ask a group, wherever its leader is by now, until an answer is in `done` or a refusal, or the time is over. */
-  async call(name, code, ext, body, { until = Date.now() + this.timeout, done = OK_ONLY, patience = REQUEST_MS } = {}) {
-    let last = new ConnectionLost(`no broker of ${name} is known`);
+  /** Send a request to a replica group, retrying until the response code is in `done` or final, or `until` passes. */
+  async call(name, code, ext, body, { until = Date.now() + this.timeout, done = OK_ONLY, requestTimeout = REQUEST_MS } = {}) {
+    let last = new ConnectionLost(`no known address for replica group ${name}`);
     for (let pause = 20; ; pause = Math.min(pause * 2, 400)) {
       for (const address of this.#targets(name)) {
         const left = until - Date.now();
         if (left <= 0) throw last;
         try {
-          const answer = await this.link(this.gateway(address)).request(code, ext, body, Math.min(left, patience));
-          this.#noteLeader(name, answer.ext);
-          if (done.has(answer.code)) return answer;
-          last = new TrimqError(answer.remark || `answer ${answer.code}`, answer.code);
-          if (FINAL.has(answer.code)) throw Object.assign(last, { final: true });
-          break; // alive, but not now: wait before the next attempt
+          const response = await this.link(this.gateway(address)).request(code, ext, body, Math.min(left, requestTimeout));
+          this.#noteLeader(name, response.ext);
+          if (done.has(response.code)) return response;
+          last = new TrimqError(response.remark || `response code ${response.code}`, response.code);
+          if (FINAL.has(response.code)) throw Object.assign(last, { final: true });
+          break; // a temporary error: back off before the next attempt
         } catch (error) {
           if (error.final) throw error;
           last = error;
@@ -456,14 +457,14 @@ class Client {
     }
   }
 
-  #asked(command) {
+  #handleRequest(command) {
     if (command.code !== Code.IDS_CHANGED) return;
     for (const each of this.subscriptions) if (each.group === command.ext.consumerGroup) each.rebalance();
   }
 
   // Membership
 
-  /** Tell brokers which groups this page belongs to: all that are connected, or one. */
+  /** Register this page's subscriptions with all connected brokers, or with `one`. */
   heartbeat(one = null) {
     const consumers = [...this.subscriptions].map((each) => each.heartbeat());
     if (!consumers.length) return;
@@ -487,7 +488,7 @@ class Client {
 class Subscription {
   constructor(client, { topic, group, mode, tags, start, handler }) {
     if (!group) throw new TrimqError("subscribe needs a consumer group: { group: \"...\" }");
-    if (mode !== "cluster" && mode !== "broadcast") throw new TrimqError(`mode is "cluster" or "broadcast", not ${mode}`);
+    if (mode !== "cluster" && mode !== "broadcast") throw new TrimqError(`mode must be "cluster" or "broadcast", got ${mode}`);
     Object.assign(this, { client, topic, group, mode, start, handler, closed: false });
     this.topics = mode === "cluster" ? { [topic]: tags, [`%RETRY%${group}`]: "*" } : { [topic]: tags };
     this.version = String(Date.now());
@@ -497,12 +498,12 @@ class Subscription {
 
   async open() {
     await this.rebalance();
-    if (!this.readers.size) this.#soon(500); // a topic that nobody has yet, or other members are still to let go
+    if (!this.readers.size) this.#soon(500); // the topic may not exist yet, or a rebalance may be pending
     this.timer = setInterval(() => this.rebalance(), REFRESH_MS);
     this.committer = setInterval(() => this.commit(), COMMIT_MS);
   }
 
-  /** Stop reading, let the message in hand finish, keep what was handled, and leave the group. */
+  /** Stop consuming, wait for running handlers, commit the offsets, and leave the consumer group. */
   async close() {
     if (this.closed) return;
     this.closed = true;
@@ -529,11 +530,11 @@ class Subscription {
     };
   }
 
-  /** Find out which queues are this page's, and read exactly those. */
+  /** Recompute this page's queue assignment, and start and stop readers to match. */
   rebalance() {
     if (this.rebalancing) return this.rebalancing;
     this.rebalancing = this.#rebalance()
-      .catch((error) => { console.warn("trimq: queues are not shared out anew yet:", error.message); this.#soon(1_000); })
+      .catch((error) => { console.warn("trimq: rebalance failed, will retry:", error.message); this.#soon(1_000); })
       .finally(() => { this.rebalancing = null; });
     return this.rebalancing;
   }
@@ -549,11 +550,11 @@ class Subscription {
       if (topic === this.topic && !groups.length) this.#soon(1_000);
       for (const group of groups.filter((each) => each.perm & 4)) {
         for (let id = 0; id < group.reads; id++) queues.push({ topic, broker: group.name, id });
-        // Brokers know their members by heartbeats, so every group's leader must be connected.
+        // Brokers track members by heartbeat, so connect to every replica group's leader.
         if (this.mode === "cluster") await this.#join(group);
       }
     }
-    // "Subscribe, then send" on a new topic misses nothing: what appears later is read from its first message.
+    // Queues that appear later are read from the start, so "subscribe, then send" on a new topic misses nothing.
     this.knownAtStart ??= new Set(queues.map(nameOf));
     if (this.closed) return;
     const mine = new Set((this.mode === "cluster" ? await this.#share(queues) : queues).map(nameOf));
@@ -579,7 +580,7 @@ class Subscription {
         const link = this.client.link(this.client.gateway(address));
         await link.opened;
         this.client.heartbeat(link);
-      } catch { /* a replica that is down: the others know us */ }
+      } catch { /* this replica is down, but the others get the heartbeat */ }
     }
   }
 
@@ -588,18 +589,18 @@ class Subscription {
     for (const topic of Object.keys(this.topics)) {
       const own = queues.filter((queue) => queue.topic === topic);
       if (!own.length) continue;
-      const answer = await this.client.call(own[0].broker, Code.CONSUMER_LIST, { consumerGroup: this.group }, undefined, {
-        done: new Set([Answer.OK, 1]),
+      const response = await this.client.call(own[0].broker, Code.CONSUMER_LIST, { consumerGroup: this.group }, undefined, {
+        done: new Set([ResponseCode.OK, 1]),
       });
-      const members = answer.code === Answer.OK ? JSON.parse(text.decode(answer.body)).consumerIdList.sort() : [];
+      const members = response.code === ResponseCode.OK ? JSON.parse(text.decode(response.body)).consumerIdList.sort() : [];
       const index = members.indexOf(this.client.id);
-      if (index < 0) { this.#soon(200); continue; } // the heartbeat is still on its way
+      if (index < 0) { this.#soon(200); continue; } // the heartbeat has not arrived yet
       shares.push(...averagely(own, members.length, index));
     }
     return shares;
   }
 
-  /** Tell the brokers how far this group is. */
+  /** Commit the offsets of the handled messages. */
   async commit(readers = [...this.readers.values()]) {
     if (this.mode !== "cluster") return;
     await Promise.allSettled(readers.filter((reader) => reader.handled > reader.committed).map(async (reader) => {
@@ -626,10 +627,10 @@ class Reader {
     const at = { topic, queueId: String(id) };
     let known = null;
     if (mode === "cluster") {
-      const answer = await client.call(broker, Code.QUERY_OFFSET, { consumerGroup: group, ...at }, undefined, {
-        done: new Set([Answer.OK, Answer.QUERY_NOT_FOUND]),
+      const response = await client.call(broker, Code.QUERY_OFFSET, { consumerGroup: group, ...at }, undefined, {
+        done: new Set([ResponseCode.OK, ResponseCode.QUERY_NOT_FOUND]),
       });
-      if (answer.code === Answer.OK) known = Number(answer.ext.offset);
+      if (response.code === ResponseCode.OK) known = Number(response.ext.offset);
     }
     if (known === null) {
       const last = start === "last" && !this.young && !topic.startsWith("%RETRY%");
@@ -641,7 +642,7 @@ class Reader {
 
   async stop() {
     this.stopped = true;
-    // A pull may be held for 15 s: nobody waits for it, only for the message in a handler's hands.
+    // Wait only for the running handler, not for a long poll, which can take 15 s.
     await this.handling;
   }
 
@@ -666,17 +667,17 @@ class Reader {
   async #pull() {
     const { client, group, topics, version } = this.subscription;
     const { topic, broker, id } = this.queue;
-    const answer = await client.call(broker, Code.PULL, {
+    const response = await client.call(broker, Code.PULL, {
       consumerGroup: group, topic, queueId: String(id), queueOffset: String(this.next), maxMsgNums: String(PULL_COUNT),
       sysFlag: "6", commitOffset: "0", suspendTimeoutMillis: String(HOLD_MS), subscription: topics[topic],
       subVersion: version, expressionType: "TAG",
     }, undefined, {
-      until: Date.now() + HOLD_MS + REQUEST_MS, patience: HOLD_MS + REQUEST_MS,
-      done: new Set([Answer.OK, Answer.PULL_NOT_FOUND, Answer.PULL_RETRY_NOW, Answer.PULL_OFFSET_MOVED]),
+      until: Date.now() + HOLD_MS + REQUEST_MS, requestTimeout: HOLD_MS + REQUEST_MS,
+      done: new Set([ResponseCode.OK, ResponseCode.PULL_NOT_FOUND, ResponseCode.PULL_RETRY_NOW, ResponseCode.PULL_OFFSET_MOVED]),
     });
-    const messages = answer.code === Answer.OK ? await decodeMessages(answer.body, broker) : [];
-    this.next = Number(answer.ext.nextBeginOffset ?? this.next);
-    return messages.filter((message) => !this.wanted || this.wanted.has(message.tag)); // equal hashes, other tags
+    const messages = response.code === ResponseCode.OK ? await decodeMessages(response.body, broker) : [];
+    this.next = Number(response.ext.nextBeginOffset ?? this.next);
+    return messages.filter((message) => !this.wanted || this.wanted.has(message.tag)); // the broker filters by hash only
   }
 
   async #handle(message) {
@@ -684,8 +685,8 @@ class Reader {
     try {
       await handler(message);
     } catch (error) {
-      console.warn(`trimq: the handler failed with ${message.topic} ${message.id}:`, error);
-      if (mode !== "cluster") return; // nobody keeps a broadcast's failures
+      console.warn(`trimq: the handler failed for ${message.topic} ${message.id}:`, error);
+      if (mode !== "cluster") return; // broadcast messages are not retried
       await client.call(this.queue.broker, Code.SEND_BACK, {
         group, offset: String(message.position), delayLevel: "0", originMsgId: message.id, originTopic: message.topic,
         unitMode: "false", maxReconsumeTimes: "16",
@@ -694,11 +695,11 @@ class Reader {
   }
 }
 
-// --- Small things
+// --- Utilities
 
 const nameOf = (queue) => `${queue.topic} ${queue.broker} ${queue.id}`;
 
-/** RocketMQ's AllocateMessageQueueAveragely: all members compute the same shares from the same sorted lists. */
+/** RocketMQ's AllocateMessageQueueAveragely: all members compute the same assignment from the same sorted lists. */
 export function averagely(queues, members, index) {
   const rest = queues.length % members;
   const size = queues.length <= members ? 1 : Math.floor(queues.length / members) + (rest > 0 && index < rest ? 1 : 0);
@@ -706,7 +707,7 @@ export function averagely(queues, members, index) {
   return queues.slice(start, Math.min(start + size, queues.length));
 }
 
-/** Java's String.hashCode: every client finds the same queue for a key. */
+/** Java's String.hashCode, so that every client maps a key to the same queue. */
 export function javaHash(string) {
   let hash = 0;
   for (let at = 0; at < string.length; at++) hash = (31 * hash + string.charCodeAt(at)) | 0;

@@ -19,7 +19,7 @@ metadata:
 spec:
   serviceName: trimq
   replicas: 3
-  # A new group forms when all three are up: none may wait for the one before it.
+  # A new replica group forms only when all three are up, so the pods must start in parallel.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: trimq}
@@ -27,7 +27,7 @@ spec:
     metadata:
       labels: {app: trimq}
     spec:
-      # To hand over leadership and flush.
+      # Time to transfer leadership and flush.
       terminationGracePeriodSeconds: 60
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
       affinity:
@@ -47,7 +47,7 @@ spec:
                 fieldRef: {fieldPath: metadata.name}
           command: [trimq-broker, -c, /etc/trimq/$(POD_NAME).conf]
           ports: [{containerPort: 10911}, {containerPort: 40911}, {containerPort: 10919}]
-          # A long recovery is no failure: only a process that does not answer at all is restarted.
+          # A long recovery is not a failure, so restart only a process that does not respond at all.
           startupProbe:
             httpGet: {path: /livez, port: 10919}
             periodSeconds: 5

@@ -4,7 +4,7 @@ metadata:
   name: trimq-namesrv
 spec:
   clusterIP: None
-  # Brokers tell every name server by its own name; clients may take any.
+  # Brokers register with every name server, by its pod name. Clients may use any of them.
   publishNotReadyAddresses: true
   selector: {app: trimq-namesrv}
   ports:

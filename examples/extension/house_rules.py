@@ -1,4 +1,4 @@
-"""Two extensions of the broker. Install this folder beside it, and set `extensions=orders,local-root`."""
+"""Two broker extensions. Install this package in the broker's environment, and set `extensions=orders,local-root`."""
 
 import json
 from ipaddress import ip_address
@@ -7,23 +7,23 @@ from trimq.extensions import Message, Refuse
 
 
 class Orders:
-    """Orders are JSON, and groups of the test system get none that is marked as personal."""
+    """Requires orders to be JSON, and withholds personal orders from test consumer groups."""
 
     def before_store(self, message: Message) -> None:
         if message.topic == "orders":
             try:
                 json.loads(message.body)
             except ValueError as error:
-                raise Refuse(f"an order is JSON ({error})") from None
+                raise Refuse(f"an order must be JSON ({error})") from None
 
     def before_deliver(self, message: Message, group: str) -> None:
         if message.topic == "orders" and group.startswith("test-") and "personal" in message.properties:
-            raise Refuse("personal data is not for tests")
+            raise Refuse("personal data is not delivered to test groups")
 
 
 class LocalRoot:
-    """The account `root` works on the broker's machine only. Needs `aclEnable=true`."""
+    """Allows the account `root` to log in only from the broker's machine. Needs `aclEnable=true`."""
 
     def before_login(self, user: str, address: str) -> None:
         if user == "root" and not ip_address(address).is_loopback:
-            raise Refuse("root logs in on the broker's machine")
+            raise Refuse("root may log in only from the broker's machine")

@@ -1,4 +1,4 @@
-"""Celery with trimq as its broker: a task that runs again when its worker dies, and whose result is there once.
+"""Celery with trimq as its broker: an idempotent task that is redelivered if its worker dies.
 
 pip install celery
 trimq standalone                                       # in another terminal
@@ -11,7 +11,7 @@ import sqlite3
 
 from celery import Celery
 
-import trimq.celery  # noqa: F401  (makes trimq:// known)
+import trimq.celery  # noqa: F401  # registers trimq://
 
 app = Celery("shop", broker="trimq://" + os.environ.get("NAMESRV_ADDR", "127.0.0.1:9876"))
 app.conf.task_acks_late = True

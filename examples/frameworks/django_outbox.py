@@ -4,7 +4,7 @@ pip install django 'psycopg[binary]'
 trimq standalone                                       # in another terminal
 python examples/frameworks/django_outbox.py postgresql://user@127.0.0.1/shop [NAMESRV]
 
-In a project, `outbox.create(connection)` belongs in a migration (`RunPython`), and the relay is a process of its own.
+In a real project, call `outbox.create(connection)` in a migration (`RunPython`), and run the relay as its own process.
 """
 
 import os

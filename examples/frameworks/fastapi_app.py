@@ -1,4 +1,4 @@
-"""Orders come over HTTP and are billed by the same application, each once.
+"""FastAPI: one application accepts orders over HTTP and bills each of them once, in a message handler.
 
 pip install fastapi uvicorn
 trimq standalone                                       # in another terminal
@@ -16,7 +16,7 @@ from pydantic import BaseModel
 from trimq import Received, Start
 from trimq.app import App
 
-queue = App(default_timeout=60)  # the name server of NAMESRV_ADDR
+queue = App(default_timeout=60)  # connects to NAMESRV_ADDR
 api = FastAPI(lifespan=queue.lifespan)
 db = sqlite3.connect(os.environ.get("BILLS", "bills.db"))
 db.execute("CREATE TABLE IF NOT EXISTS bills (id TEXT PRIMARY KEY, item TEXT, count INTEGER)")
@@ -34,7 +34,7 @@ async def place(order: Order) -> str:
 
 @queue.on("web-orders", group="web-billing", start=Start.FIRST)
 async def bill(order: Order, message: Received) -> None:
-    with db:  # a message may come twice: its id keeps the second one out
+    with db:  # delivery is at least once, so deduplicate by message id
         db.execute("INSERT OR IGNORE INTO bills VALUES (?, ?, ?)", (message.id, order.item, order.count))
 
 

@@ -183,7 +183,7 @@ def test_grpc_clients_are_told_why() -> None:
         Client(address_of(asks.route("orders").message_queues[0])) as client,
     ):
         status = client.send("orders", b"text", "1" * 34).status
-        assert (status.code, "an order is JSON" in status.message) == (GrpcCode.BAD_REQUEST, True)
+        assert (status.code, "an order must be JSON" in status.message) == (GrpcCode.BAD_REQUEST, True)
         assert client.send("orders", b"{}", "2" * 34).status.code == GrpcCode.OK
         assert client.receive("orders", "g", invisible_duration={"seconds": 10}) == (GrpcCode.INTERNAL_SERVER_ERROR, [])
         RULES.clear()

@@ -261,7 +261,7 @@ def work_with_topics_and_groups(user: Visitor) -> None:
     user.sees("Maximum retries\n5")
     user.press("Pause")
     user.press("Resume")
-    user.sees("is resumed")
+    user.sees("was resumed")
     user.press("Delete")
     user.confirm(typed="archive-2")
     user.press("Create consumer group")

@@ -3,11 +3,11 @@
     import trimq.celery                # registers trimq://
 
     app = Celery("shop", broker="trimq://127.0.0.1:9876")
-    app.conf.task_acks_late = True     # a task that dies with its worker runs again
+    app.conf.task_acks_late = True     # redeliver a task if its worker dies
 
-`transport` and `channel` implement kombu's interface in the caller's thread. The network is served by one background
-thread per process (`runtime`), in which everything else runs: `session` sends, `tasks` consumes task queues, and
-`feeds` reads broadcasts, events and replies.
+`transport` and `channel` implement kombu's interface in the caller's thread. Everything else, including all network
+I/O, runs in one background thread per process (`runtime`): `session` sends, `tasks` consumes task queues, and `feeds`
+reads broadcasts, events and replies.
 """
 
 from kombu.transport import TRANSPORT_ALIASES

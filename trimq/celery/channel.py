@@ -1,4 +1,4 @@
-"""kombu's channel: declares, publishes, consumes and acknowledges, in the caller's thread."""
+"""The kombu channel, which declares, publishes, consumes and acknowledges in the caller's thread."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ log = library_log(__name__)
 
 _UNDECLARED = Declaration()
 _MALFORMED = (AttributeError, LookupError, TypeError, ValueError)
-"""What Celery raises for a message that is valid for kombu, but is no task."""
+"""The exceptions that Celery raises for a valid kombu message that is not a valid task."""
 
 
 @dataclass(slots=True)
@@ -45,7 +45,7 @@ class _Consumer:
 
 
 class _DeclareOk:
-    """`(queue, message_count, consumer_count)`. Counts on demand, since every sender declares its queues."""
+    """A `(queue, message_count, consumer_count)` result. Counts lazily, because every sender declares its queues."""
 
     consumer_count = 0
 
@@ -139,7 +139,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             worker.warn_unavailable(binding.topic)
 
     def _queue_bind(self, *_: Any) -> None:
-        """The bindings of task queues are local."""
+        """Do nothing: the bindings of task queues exist only in this process."""
 
     def queue_unbind(
         self, queue: str, exchange: str | None = None, routing_key: str = "", *args: Any, **kw: Any
@@ -151,7 +151,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             super().queue_unbind(queue, exchange, routing_key, *args, **kw)
 
     def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
-        """A task queue is emptied. Its topic stays, since other applications may use it."""
+        """Delete a feed, or purge a task queue. The topic is kept, because other applications may use it."""
         if if_empty and self._size(queue):
             return
         if self._feed(queue) is not None:
@@ -213,7 +213,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     # --- publishing
 
     def basic_publish(self, message: Envelope, exchange: str, routing_key: str, **options: Any) -> None:
-        """Returns when the message is stored."""
+        """Publish a message, and wait until it is stored."""
         if options.get("immediate"):
             raise BadRequest("trimq does not support immediate=True")
         command = _control_command(message) if exchange and self._is_control(exchange) else {}
@@ -231,7 +231,9 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             try:
                 session.runtime.call(session.revocations.add, *revoked)
             except TrimqError as error:  # kombu would retry a connection error without limit
-                raise OperationalError(f"the revocation reached running workers, but is not stored: {error}") from error
+                raise OperationalError(
+                    f"the revocation reached the running workers, but could not be stored: {error}"
+                ) from error
 
     def _is_control(self, exchange: str) -> bool:
         return exchange.endswith(".pidbox") and self._kind(exchange) == "fanout"
@@ -239,7 +241,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
     def _route(
         self, session: Session, message: Envelope, exchange: str, key: str
     ) -> list[Callable[[], Awaitable[None]]]:
-        """The sends that deliver a message. Raises if it would reach no queue."""
+        """Return the sends that deliver a message. Raise an exception if it would reach no queue."""
         names, kind, is_task = session.names, self._kind(exchange), task_id(message) is not None
         if is_reply_exchange(exchange) or (not exchange and not is_task and self._is_reply_queue(key)):
             return [partial(session.broadcast, names.replies, message, reply_binding(names, exchange, key).tag)]
@@ -346,7 +348,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         return envelope
 
     def deliver_from_feed(self) -> bool:
-        """Pass one message of a feed to its consumer, if there is one."""
+        """Deliver one message from a feed to its consumer. Return False if none is ready."""
         for consumer in tuple(self._by_tag.values()):
             if isinstance(feed := consumer.source, Feed) and feed and (envelope := feed.take()) is not None:
                 self._deliver(consumer, (feed, envelope))
@@ -354,11 +356,11 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         return False
 
     def deliver_task(self) -> bool:
-        """The same for task queues, which take turns."""
+        """Deliver one message from the task queues, round-robin. Return False if none is ready."""
         for tag, consumer in tuple(self._by_tag.items()):
             if isinstance(queue := consumer.source, TaskQueue):
                 if queue.failure is not None:
-                    raise Disconnected(f"the consumer has failed: {queue.failure!r}") from queue.failure
+                    raise Disconnected(f"the consumer failed: {queue.failure!r}") from queue.failure
                 if queue.ready:
                     self._by_tag[tag] = self._by_tag.pop(tag)
                     lease = queue.ready.popleft()
@@ -376,7 +378,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
         except _MALFORMED as error:
             if not worker.is_running() or isinstance(error, TrimqError):
                 raise
-            log.exception("the worker cannot process a message, and rejects it")
+            log.exception("rejecting a message that the worker cannot process")
             self._settle(message.delivery_tag, Outcome.REJECT, f"not a valid task: {error!r}")
 
     def _message(self, delivery: Lease | tuple[Feed, Envelope], no_ack: bool) -> Any:
@@ -418,7 +420,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
             delivery[0].put_back(delivery[1])
 
     def close(self) -> None:
-        """Release what is not acknowledged, and wait until the broker has the acknowledgements."""
+        """Release the unacknowledged messages, and wait for the broker to confirm the acknowledgements."""
         if not self.closed:
             for tag in tuple(self._by_tag):
                 self.basic_cancel(tag)
@@ -433,7 +435,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]  # kombu has no types
 
 
 def _is_housekeeping(exchange: str, kind: str) -> bool:
-    """Whether a worker binds to this exchange for remote control or gossip, which it can do without."""
+    """Return whether a worker uses this exchange for remote control or gossip, which are optional."""
     return exchange.endswith(".pidbox") or kind == "topic"
 
 

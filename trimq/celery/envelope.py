@@ -1,4 +1,4 @@
-"""kombu's message as a JSON object: the body of every trimq message that the transport sends."""
+"""The envelope: a kombu message encoded as JSON, which is the body of every message that the transport sends."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["FLAG", "Envelope", "eta_of", "legacy_queue", "pack", "priority_of", 
 
 Envelope: TypeAlias = dict[str, Any]
 FLAG = 1
-"""The application flag of the transport's messages. Those of the first release have 0."""
+"""The application flag of the transport's messages. The first release used 0."""
 
 
 def pack(envelope: Envelope) -> bytes:
@@ -28,7 +28,7 @@ def pack(envelope: Envelope) -> bytes:
 
 
 def _loads(body: bytes) -> Any:
-    """kombu's decoder is slow. It is needed only for its tagged types, and for what is not strictly JSON."""
+    """Decode JSON, using kombu's slow decoder only for its tagged types and for non-standard JSON."""
     if b'"__type__"' not in body:
         with suppress(ValueError):
             return msgspec.json.decode(body)
@@ -36,14 +36,14 @@ def _loads(body: bytes) -> Any:
 
 
 def unpack(body: bytes) -> Envelope:
-    """Raises `BadInput` for anything of which kombu could not make a message."""
+    """Decode an envelope. Raise `BadInput` if it is not a valid kombu message."""
     try:
         envelope: Envelope = _loads(body)
         properties = envelope["properties"]
         envelope["headers"] = envelope.get("headers") or {}
         if not isinstance(envelope["headers"], dict) or not isinstance(properties["delivery_info"], dict):
             raise TypeError("headers and delivery_info must be objects")
-        if "task" in envelope["headers"]:  # the one header that a worker reads only after it has accepted the task
+        if "task" in envelope["headers"]:  # a worker reads timelimit only after accepting the task, so validate it here
             limits = envelope["headers"].get("timelimit", (None, None))
             if len(limits) != 2 or not all(isinstance(each, Number | None) for each in limits):
                 raise TypeError("timelimit must be two numbers")
@@ -58,13 +58,15 @@ def unpack(body: bytes) -> Envelope:
 
 
 def task_id(envelope: Envelope) -> str | None:
-    """None unless it is a task of protocol 2."""
+    """Return the task id, or None if the message is not a task in Celery's protocol 2."""
     headers = envelope["headers"]
     return headers["id"] if "task" in headers and isinstance(headers.get("id"), str) else None
 
 
 def eta_of(envelope: Envelope) -> datetime | None:
-    """A task's due time, read as a worker reads it. A worker rejects one that is invalid."""
+    """Return a task's eta, parsed as a worker does. Return None if it is missing or invalid; a worker rejects the
+    latter.
+    """
     text = envelope["headers"].get("eta")
     if not isinstance(text, str) or task_id(envelope) is None:
         return None
@@ -83,7 +85,7 @@ def priority_of(envelope: Envelope) -> int:
 
 
 def legacy_queue(message: Received, envelope: Envelope, topic: str) -> str | None:
-    """The queue to which the first release sent a message of this topic, if the message says so."""
+    """Return the queue that the first release sent this message to, or None if the message does not identify one."""
     info = envelope["properties"]["delivery_info"]
     name = info.get("routing_key")
     if message.flag == FLAG or info.get("exchange") or not isinstance(name, str):

@@ -1,7 +1,7 @@
-"""Temporary queues: broadcasts, remote control, events and replies.
+"""Feeds: temporary queues for broadcasts, remote control, events and replies.
 
-A feed is a position in a shared topic, from the moment it was bound. It has no topic, consumer group or offset of its
-own in the broker, so nothing is left to clean up when its process dies.
+A feed reads a shared topic from the moment it is bound. It has no topic, consumer group or offset of its own on the
+broker, so there is nothing to clean up when its process dies.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
-from time import monotonic  # noqa: TID251  (read in two threads, of which one has no event loop)
+from time import monotonic  # noqa: TID251  # also read in a thread without an event loop
 
 import anyio
 
@@ -35,11 +35,11 @@ log = library_log(__name__)
 
 HOLD_S = 15.0
 BUFFER_MAX = 1_000
-"""Messages that are read ahead. The rest waits in the broker."""
+"""Maximum number of prefetched messages. The rest stay on the broker."""
 CHECK_S = 0.5
-"""How often a feed looks for new queues in the routes that it has."""
+"""Interval for checking the cached routes for new queues."""
 LINGER_S = 5.0
-"""How long a feed goes on reading without a consumer: `rpc://` cancels its consumer after every result."""
+"""A feed keeps reading this long without a consumer, because `rpc://` cancels its consumer after every result."""
 _PLACEHOLDER = b"{}"
 
 
@@ -47,14 +47,14 @@ _PLACEHOLDER = b"{}"
 class Binding:
     topic: str
     tag: str = "*"
-    """Selects at the broker."""
+    """Filter applied by the broker."""
     pattern: str = ""
-    """A regular expression for a dot followed by the routing key. Selects in the client."""
+    """Filter applied by the client: a regular expression for "." + routing key."""
 
 
 @dataclass(slots=True)
 class _Source:
-    """The state of one topic."""
+    """A feed's bindings and offsets for one topic."""
 
     since_ms: int
     bindings: set[Binding] = field(default_factory=set)
@@ -71,7 +71,7 @@ class _Source:
 
 
 class Feed:
-    """The coroutines run in the runtime's thread; the other methods in any."""
+    """A temporary queue. Its coroutines run in the runtime's thread, and its other methods in any thread."""
 
     def __init__(
         self, runtime: Runtime, mq: Client, reader: PullConsumer, topics: Topics, *, ttl_s: float, expires_s: float
@@ -138,7 +138,7 @@ class Feed:
             listener()
 
     async def bind(self, binding: Binding) -> None:
-        """Receive what is sent from now on."""
+        """Add a binding, which receives the messages sent from now on."""
         topic = binding.topic
         if topic not in self._sources:
             source = _Source(self._mq.instance.clock.wall_ms())
@@ -156,14 +156,17 @@ class Feed:
         except Denied:
             raise
         except TrimqError as error:
-            log.info("a queue's end is unknown, so it is read by time", extra={"queue": str(queue), "error": error})
+            log.info(
+                "cannot get a queue's end offset, so it will be read from a timestamp",
+                extra={"queue": str(queue), "error": error},
+            )
 
     async def unbind(self, binding: Binding) -> None:
         if (source := self._sources.get(binding.topic)) is not None:
             source.bindings = source.bindings - {binding}
 
     async def fetch(self) -> None:
-        """Read what is stored by now, until the buffer is full."""
+        """Read the messages stored so far, until the buffer is full."""
         for source, queue in self._queues():
             while len(self._buffer) < BUFFER_MAX and await self._pull(source, queue, 0):
                 pass
@@ -178,7 +181,7 @@ class Feed:
         ]
 
     async def _follow(self) -> None:
-        """Read every queue for as long as there is a consumer."""
+        """Read every queue while the feed has a consumer."""
         if self._following is not None and not self._following.cancel_called:
             return
         reading: set[Queue] = set()
@@ -210,13 +213,13 @@ class Feed:
                 refusals.reset()
 
     async def _pull(self, source: _Source, queue: Queue, hold_s: float) -> bool:
-        """Read once. Returns whether the queue has more."""
-        if queue not in source.offsets:  # it is new, or was unreachable: its old commands must not run again
+        """Pull one batch, and return whether the queue has more."""
+        if queue not in source.offsets:  # new or previously unreachable: don't replay its old commands
             start = await BrokerApi(self._mq.instance).offset_at(queue, source.since_ms)
             source.offsets.setdefault(queue, start)
         start = source.offsets[queue]
         batch = await self._reader.read(queue, start, max=256, wait=hold_s, filter=source.filter)
-        now, unread = monotonic(), source.offsets[queue]  # a concurrent read may have got further
+        now, unread = monotonic(), source.offsets[queue]  # a concurrent read may have advanced it
         for message in batch.messages:
             with suppress(BadInput):
                 if message.offset >= unread and source.matches(envelope := unpack(message.body)):

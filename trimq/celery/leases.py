@@ -1,4 +1,4 @@
-"""Popped messages of one channel: renews their leases, and acknowledges, releases or dead-letters them."""
+"""Renews the leases of a channel's popped messages, and acknowledges, releases or dead-letters them."""
 
 from __future__ import annotations
 
@@ -35,9 +35,10 @@ log = library_log(__name__)
 T = TypeVar("T")
 
 ACK_DELAY_S = 0.02
-"""Acknowledgements gather for this long, since each request is a commit. Their places are free meanwhile."""
+"""Acknowledgements are batched this long, because each request costs a commit. Their prefetch slots are freed at once.
+"""
 CLOSE_S = 10.0
-"""How long closing waits for the broker. What is left then is redelivered when its lease ends."""
+"""Timeout for flushing on close. Any remaining messages are redelivered when their leases expire."""
 
 
 class Outcome(Enum):
@@ -45,14 +46,14 @@ class Outcome(Enum):
     RELEASE = auto()
     """Redeliver it, without counting an attempt."""
     REJECT = auto()
-    """Make it a dead letter."""
+    """Dead-letter it."""
 
 
 class Lease:
     """One popped message."""
 
     envelope: Envelope
-    """Set once it is known to be valid."""
+    """Set after the message has been validated."""
 
     def __init__(self, owner: Leases, replica_group: str, topic: str, popped: Popped, renew_at: float) -> None:
         message = decode_record(
@@ -68,7 +69,7 @@ class Lease:
         self.revoked = False
         self.renew_at = renew_at
         self.renewal: anyio.Event | None = None
-        """Set when the renewal in flight has ended. A renewal replaces the handle."""
+        """Set when the renewal in flight completes. A renewal replaces the handle."""
         self.on_settled: Callable[[], None] | None = None
         self.settled = self.done = False
         self._owner = owner
@@ -87,7 +88,7 @@ class Lease:
 
 
 class Leases:
-    """`settle` may be called from any thread; the rest runs in the runtime's."""
+    """The leases of one channel. `settle` is thread-safe, and everything else runs in the runtime's thread."""
 
     def __init__(self, session: Session, group: str, invisible_s: float) -> None:
         self._session = session
@@ -98,7 +99,7 @@ class Leases:
         self._held: set[Lease] = set()
         self._outcomes: deque[tuple[Lease, Outcome, str]] = deque()
         self._signalled = False
-        self._news = anyio.Event()
+        self._wakeup = anyio.Event()
         self._progress = anyio.Event()
         self._scope = anyio.CancelScope()
         self._acks: dict[str, list[Lease]] = {}
@@ -106,11 +107,12 @@ class Leases:
         session.runtime.spawn(self._run)
 
     async def pop(self, topic: str, replica_group: str, count: int) -> list[Lease]:
-        """Take up to `count` messages that are there now.
+        """Lease up to `count` of the messages that are available now.
 
-        The broker never holds this request, so it cannot hand a task to a consumer that has since become busy or left.
+        This does not use long polling, so that the broker cannot give a task to a consumer that has since become busy
+        or left.
         """
-        failure = Disconnected(f"no address of {replica_group} is known")
+        failure = Disconnected(f"no known address for replica group {replica_group}")
         for address in self._instance.targets(replica_group):
             renew_at = anyio.current_time() + self._invisible_s / 3
             try:
@@ -135,21 +137,21 @@ class Leases:
         raise failure
 
     def settle(self, lease: Lease, outcome: Outcome, reason: str = "") -> None:
-        """Queue the outcome of a message, without waiting for the broker. Only the first one counts."""
+        """Queue a message's outcome, without waiting for the broker. Only its first outcome counts."""
         self._outcomes.append((lease, outcome, reason))
         if not self._signalled:
             self._signalled = True
-            self._session.runtime.soon(lambda: self._news.set())
+            self._session.runtime.soon(lambda: self._wakeup.set())
 
     async def flush(self) -> None:
-        """Wait until the broker has the outcomes that are queued."""
+        """Wait up to `CLOSE_S` for the broker to confirm the queued outcomes."""
         pending = {lease for lease, _, _ in tuple(self._outcomes)} | {each for each in self._held if each.settled}
         with anyio.move_on_after(CLOSE_S):
             while not pending.isdisjoint(self._held):
                 await self._progress.wait()
 
     async def close(self) -> None:
-        """Release what has no outcome yet."""
+        """Release all unsettled messages, flush, and stop the background task."""
         for lease in sorted(self._held, key=lambda each: each.message.position):
             self.settle(lease, Outcome.RELEASE)
         await self.flush()
@@ -162,14 +164,14 @@ class Leases:
             self._progress = anyio.Event()
 
     async def persist(self, request: Callable[[], Awaitable[T]]) -> T | None:
-        """Retry a request for the length of a lease. None if it has failed."""
+        """Retry a request for up to one lease duration, but at least `CLOSE_S`. Return None if it fails."""
         with anyio.move_on_after(max(self._invisible_s, CLOSE_S)):
             while True:
                 try:
                     return await request()
                 except TrimqError as error:
                     if not error.retriable:
-                        log.warning("the broker refuses a task's outcome", extra={"error": error})
+                        log.warning("the broker rejected a task's outcome", extra={"error": error})
                         break
                 await anyio.sleep(0.2)
         return None
@@ -179,10 +181,10 @@ class Leases:
             async with anyio.create_task_group() as self._tasks:
                 self._tasks.start_soon(self._keep_renewing)
                 while True:
-                    self._news, self._signalled = anyio.Event(), False
+                    self._wakeup, self._signalled = anyio.Event(), False
                     while self._outcomes:
                         self._begin(*self._outcomes.popleft())
-                    await self._news.wait()
+                    await self._wakeup.wait()
 
     def _begin(self, lease: Lease, outcome: Outcome, reason: str) -> None:
         if lease.settled:
@@ -228,7 +230,7 @@ class Leases:
         return True
 
     async def _requeue_by_priority(self, lease: Lease) -> bool:
-        """Send a copy of a message that has a priority, since the broker delivers released ones after all others."""
+        """Requeue a message with a priority by sending a copy, because released messages are redelivered last."""
         envelope = getattr(lease, "envelope", None)
         if envelope is not None and lease.message.priority and priority_of(envelope):
             envelope["properties"]["delivery_info"]["redelivered"] = True
@@ -263,7 +265,7 @@ class Leases:
             if await self._hide(lease, self._invisible_s):
                 lease.renew_at = now + self._invisible_s / 3
             else:
-                log.warning("a task's lease has expired: it is delivered again", extra=lease.described)
+                log.warning("a task's lease expired, so it will be redelivered", extra=lease.described)
         except TrimqError as error:
             lease.renew_at = now
             log.info("lease not renewed", extra={**lease.described, "error": error})

@@ -1,8 +1,8 @@
-"""Moves tasks that the first release stored to the topics that their queues have now.
+"""Migrates tasks stored by the first release to the current topics of their queues.
 
-That release ignored virtual hosts and wrote `-` for every special character, so `mail.high` was kept in the topic that
-now belongs to `mail-high`. Its messages lack the transport's flag. The old topic is only read until one of them turns
-up; the other queue's messages that are popped along with it are released.
+That release ignored virtual hosts and replaced every special character with `-`, so it stored `mail.high` in the topic
+that now belongs to `mail-high`. Its messages lack the transport's flag. The old topic is scanned with pulls, and popped
+only if such a message is found. The other queue's messages that are popped along with it are released.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = ["adopt_legacy_tasks", "keep_adopting"]
 log = library_log(__name__)
 
 INTERVAL_S = 30.0
-"""Producers and workers of the first release may still be running."""
+"""Interval between scans, because producers and workers of the first release may still be running."""
 LEASE_S = 60.0
 BATCH = 256
 
@@ -41,12 +41,12 @@ async def keep_adopting(session: Session, name: str) -> None:
             while await adopt_legacy_tasks(session, name, scanned):
                 pass
         except TrimqError as error:
-            log.info("tasks of the first release not moved", extra={"topic": legacy_topic(name), "error": error})
+            log.info("cannot migrate tasks of the first release", extra={"topic": legacy_topic(name), "error": error})
         await anyio.sleep(INTERVAL_S)
 
 
 async def adopt_legacy_tasks(session: Session, name: str, scanned: dict[Queue, int]) -> int:
-    """Move a queue's old tasks, and return how many. `scanned` keeps the offsets below which there are none."""
+    """Migrate a queue's old tasks and return their number. `scanned` caches the offsets below which there are none."""
     old = legacy_topic(name)
     if old == session.names.queue(name) or len(old) > MAX_TOPIC_BYTES:
         return 0
@@ -83,15 +83,17 @@ def _legacy_task(message: Received, name: str) -> Envelope | None:
 
 
 async def _count(session: Session, name: str, queue: Queue, offset: int, scanned: dict[Queue, int]) -> int:
-    """An upper bound of the old tasks in one queue, from `offset` on."""
+    """Return an upper bound on the number of old tasks in one queue, starting at `offset`."""
     offset, count = max(offset, scanned.get(queue, 0)), 0
     while True:
         batch = await session.reader.read(queue, offset, max=BATCH, wait=0)
         count += sum(_legacy_task(message, name) is not None for message in batch.messages)
-        foreign = len(batch.messages) == BATCH and not any(b'"delivery_info"' in each.body for each in batch.messages)
+        not_celery = len(batch.messages) == BATCH and not any(
+            b'"delivery_info"' in each.body for each in batch.messages
+        )
         if not count:
-            scanned[queue] = batch.end_offset if foreign else batch.next_offset
-        if foreign or not offset < batch.next_offset < batch.end_offset:
+            scanned[queue] = batch.end_offset if not_celery else batch.next_offset
+        if not_celery or not offset < batch.next_offset < batch.end_offset:
             return count
         offset = batch.next_offset
 

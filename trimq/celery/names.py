@@ -4,7 +4,7 @@
     shop|mail%2Ehigh    the queue `mail.high` of the virtual host `shop`
     shop|fanout|news    a fanout exchange; the transport's own topics have two bars
 
-An encoded name contains no bar, so no two of these forms can be equal.
+An encoded name never contains `|`, so these forms cannot collide.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def _escape(text: str) -> str:
 def encode(name: str, limit: int = MAX_TOPIC_BYTES) -> str:
     """Percent-encode a name, or use Base64 if that would exceed `limit`. Raises `BadName` if both do."""
     if not name:
-        raise BadName("the name is empty", advice="name the queue")
+        raise BadName("the name is empty", advice="give the queue a name")
     text = _UNSAFE.sub(lambda found: _escape(found[0]), name)
     if is_system_topic(text):
         text = _escape(text[0]) + text[1:]
@@ -56,7 +56,7 @@ def encode(name: str, limit: int = MAX_TOPIC_BYTES) -> str:
 
 
 def decode(text: str) -> str:
-    """The inverse of `encode`."""
+    """Decode the output of `encode`."""
     if text.startswith(_COMPACT):
         return urlsafe_b64decode(text.removeprefix(_COMPACT) + "==").decode()
     return unquote(text)
@@ -64,10 +64,10 @@ def decode(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Names:
-    """The names of one virtual host."""
+    """The topic and consumer group names of one virtual host."""
 
     vhost: str = ""
-    """Encoded; empty for the default one."""
+    """The encoded name, or "" for the default virtual host."""
 
     @classmethod
     def of(cls, virtual_host: str | None) -> Names:
@@ -97,25 +97,25 @@ def _join(prefix: str, name: str) -> str:
 
 
 def legacy_topic(queue: str) -> str:
-    """The topic that the first release used for a queue, in every virtual host. Different queues could share one."""
+    """Return the topic that the first release used for a queue, in any virtual host. Queues could share one."""
     return re.sub(r"[^\w%|-]", "-", queue, flags=re.ASCII)
 
 
 def is_reply_queue(name: str) -> bool:
-    """Whether the name has the form of an `rpc://` client's queue: a name-based UUID."""
+    """Return whether the name looks like an `rpc://` client's queue, which is a name-based UUID."""
     return _OBJECT_ID.fullmatch(name) is not None
 
 
 def is_reply_exchange(name: str) -> bool:
-    """Whether replies to remote control commands are sent to this exchange."""
+    """Return whether this exchange carries replies to remote control commands."""
     return name.startswith("reply.") and name.endswith(".pidbox")
 
 
 def task_key(task_id: str) -> str:
-    """The key by which a task's message is found: its id, if that can be a key."""
+    """Return the message key of a task: its id, or a digest if the id is not a valid key."""
     return task_id if re.fullmatch(r"[!-~]{1,128}", task_id) else digest(task_id)
 
 
 def digest(*parts: str) -> str:
-    """A tag or key that stands for arbitrary text."""
+    """Hash arbitrary text into a valid tag or key."""
     return hashlib.blake2b("\0".join(parts).encode(errors="backslashreplace"), digest_size=16).hexdigest().upper()

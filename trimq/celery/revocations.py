@@ -1,9 +1,9 @@
-"""Stores revocations, so that they apply to tasks that waited in the broker while workers came and went.
+"""Persists revocations, so that they still apply to queued tasks after the workers have restarted.
 
-Celery broadcasts a revocation, and workers remember it for three hours. Here it is also written to a topic, in every
-replica group, which workers read before they hand out tasks. A task that waits in a timer may outlast that topic's
-retention, so it gets a second record, timed to appear just before it. A revoked task is delivered like any other, and
-Celery discards it, with the usual result, event and signal.
+Celery broadcasts a revocation, and workers remember it for three hours. The transport also writes it to a topic in
+every replica group, which workers read before they deliver tasks. A delayed task may outlast that topic's retention, so
+it gets a second record, timed to appear just before the task. A revoked task is delivered like any other, and Celery
+discards it with the usual result, event and signal.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from trimq.client.timing import side_by_side
 __all__ = ["Revocations", "revoked_by"]
 
 APPLIES_MS = 3 * 3_600_000
-"""As in Celery, a revoked id also covers a task that is sent up to so much later. Then the id may be reused."""
+"""As in Celery, a revocation also covers a task with that id sent up to this much later. Then the id may be reused."""
 LEAD = timedelta(minutes=1)
-"""How long before a timer its revocation appears."""
+"""How long before a delayed task is due its revocation record appears."""
 KEYS_PER_RECORD = 10_000
 
 
@@ -51,7 +51,7 @@ def _stamp_keys(stamps: Mapping[str, Any]) -> list[str]:
 
 
 def revoked_by(command: Mapping[str, Any]) -> tuple[list[str], list[str]]:
-    """The task ids and the keys of the stamps that a remote control command revokes."""
+    """Return the task ids and the stamp keys that a remote control command revokes."""
     arguments = command.get("arguments") or {}
     if command.get("method") in ("revoke", "terminate"):
         return [each for each in _listed(arguments.get("task_id")) if isinstance(each, str)], []
@@ -62,11 +62,11 @@ def revoked_by(command: Mapping[str, Any]) -> tuple[list[str], list[str]]:
 
 
 class _Log:
-    """The part of one queue that has been read."""
+    """The revocations read so far from one queue."""
 
     def __init__(self) -> None:
         self.revoked: dict[str, tuple[int, int]] = {}
-        """Key → time of its revocation, offset of that record."""
+        """Key → (time of its revocation, offset of that record)."""
         self.first = self.next = 0
         self.lock = anyio.Lock()
 
@@ -82,12 +82,12 @@ class Revocations:
         self._read_at: dict[str, float] = {}
 
     async def add(self, tasks: Sequence[str], stamps: Sequence[str]) -> None:
-        """Record a revocation. Raises if a replica group is down, since the task may wait there."""
+        """Record a revocation. Raise an exception if a replica group is down, because the task may be stored there."""
         ids = [task_key(each) for each in tasks]
         keys = [*ids, *stamps]
         for start in range(0, len(keys), KEYS_PER_RECORD):
             await self._write(keys[start : start + KEYS_PER_RECORD])
-        # After the write: whoever sets a timer that this search misses then finds the record (`carry_over`).
+        # Search after the write, so that the sender of a timer that the search misses finds the record (`carry_over`).
         route = await self._topics.ensure(self._names.revocations)
         for group in route.groups:
             await side_by_side(partial(self._write_for_timers, group.name), ids, most=32)
@@ -98,7 +98,7 @@ class Revocations:
             await self._write([key], timer.due)
 
     async def carry_over(self, task: Envelope, sent_ms: int, group: str, due: datetime) -> None:
-        """Call after setting a timer: if the task is revoked by now, make that last until the timer fires."""
+        """If the task is already revoked, extend the revocation until its timer fires. Call after setting the timer."""
         await self.catch_up(group)
         if (id := task_id(task)) is not None and self.covers(task, sent_ms):
             await self._write([task_key(id)], due)
@@ -139,7 +139,7 @@ class Revocations:
                     return
 
     def covers(self, task: Envelope, sent_ms: int) -> bool:
-        """Whether a record that has been read revokes this task."""
+        """Return whether a record read so far revokes this task."""
         if not self._logs or (id := task_id(task)) is None:
             return False
         stamps = task["headers"].get("stamps")

@@ -1,6 +1,7 @@
-"""The queues and exchanges that one connection has declared, and where a published message goes.
+"""Maps kombu's queue declarations and bindings to topics and tags.
 
-Brokers know neither: a task queue is a topic that the sender chooses, and every other queue is a feed.
+Brokers have no exchanges or bindings. A task queue is a topic that the sender chooses, and every other queue is a feed
+(see `feeds`).
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class Declaration:
 
     @classmethod
     def of(cls, name: str, temporary: bool, arguments: Mapping[str, Any]) -> Declaration:
-        """Raises `BadRequest`."""
+        """Validate the arguments of a queue declaration. Raise `BadRequest` for unsupported ones."""
         unknown = set(arguments) - _ARGUMENTS
         if "x-expires" in arguments and not temporary:
             unknown.add("x-expires")
@@ -43,24 +44,26 @@ class Declaration:
             raise BadRequest(f"queue {name!r}: trimq does not support {', '.join(sorted(unknown))}", advice="remove it")
         highest = arguments.get("x-max-priority", PRIORITY_LEVELS - 1)
         if not isinstance(highest, int) or not 0 <= highest <= 255:
-            raise BadRequest(f"queue {name!r}: x-max-priority is {highest!r}", advice="give a number from 0 to 255")
+            raise BadRequest(
+                f"queue {name!r}: invalid x-max-priority {highest!r}", advice="use an integer from 0 to 255"
+            )
         ttl_ms, expires_ms = arguments.get("x-message-ttl", inf), arguments.get("x-expires", inf)
         return cls(temporary, highest + 1, ttl_ms / 1000, expires_ms / 1000)
 
     def ttl(self, expiration_ms: str | None) -> timedelta | None:
-        """The time to live of a message in this queue."""
+        """Return the time to live of a message in this queue, or None if it never expires."""
         seconds = min(self.ttl_s, inf if expiration_ms is None else float(expiration_ms) / 1000)
         return None if seconds == inf else timedelta(seconds=max(seconds, 0.001))
 
 
 def topic_pattern(binding_key: str) -> str:
-    """A regular expression for a dot followed by a matching routing key: `*` is one word, `#` any number."""
+    """Translate a binding key to a regular expression for "." + routing key. `*` is one word, `#` any number."""
     words = {"*": r"\.[^.]*", "#": r"(?:\..*)?"}
     return "(?s)" + "".join(words.get(word, r"\." + re.escape(word)) for word in binding_key.split(".")) + r"\Z"
 
 
 def topic_tag(routing_key: str) -> str:
-    """The first word selects at the broker, so that workers do not download each other's task events."""
+    """Return the tag for a routing key's first word. Brokers filter on it, so workers skip each other's task events."""
     return digest(routing_key.partition(".")[0])
 
 
@@ -69,12 +72,12 @@ def reply_binding(names: Names, exchange: str, routing_key: str) -> Binding:
 
 
 def feed_binding(names: Names, kind: str, exchange: str, key: str, queue: str, temporary: bool) -> Binding | None:
-    """What a queue reads if this binding makes it a feed. Raises `BadRequest`."""
+    """Return the feed binding for a kombu binding, or None for a task queue. Raise `BadRequest` if unsupported."""
     if is_reply_exchange(exchange):
         return reply_binding(names, exchange, key)
     if (kind == "fanout" or exchange == "celeryev") and not temporary:
         raise BadRequest(
-            f"queue {queue!r}: trimq does not keep broadcasts or events for a durable queue",
+            f"queue {queue!r}: trimq does not support durable queues for broadcasts or events",
             advice="use kombu.common.Broadcast, or auto_delete=True",
         )
     if kind == "fanout":

@@ -1,13 +1,14 @@
-"""The background thread of a process, with the event loop that serves all its connections.
+"""The per-process background thread, whose event loop serves all connections.
 
-It is an operating system thread even under gevent. As a greenlet it could not renew leases while a task computes, and
-the tasks would see its event loop as their own. `trimq.blocking` offers neither that, nor calls that do not wait.
+It is a native thread even under gevent. A greenlet could not renew leases during a CPU-bound task, and tasks would
+mistake its event loop for their own. `trimq.blocking` is not used, because it provides neither a native thread nor
+fire-and-forget calls.
 """
 
 from __future__ import annotations
 
 import _thread
-import asyncio  # noqa: TID251  (AnyIO has no call from another thread that does not wait)
+import asyncio  # noqa: TID251  # AnyIO has no non-blocking call from another thread
 import os
 import socket
 import sys
@@ -31,7 +32,7 @@ Ts = TypeVarTuple("Ts")
 
 
 def _native(name: str) -> Any:
-    """A function of `_thread`, as it was before gevent patched it."""
+    """Return a function of `_thread`, bypassing gevent's monkey patching."""
     monkey = sys.modules.get("gevent.monkey")
     return monkey.get_original("_thread", name) if monkey else getattr(_thread, name)
 
@@ -79,20 +80,20 @@ def _new_waiter() -> _ThreadWaiter | _GreenletWaiter:
 
 
 class Runtime:
-    """Lives until the process ends."""
+    """The background thread and its event loop. It runs until the process exits."""
 
     _by_pid: ClassVar[dict[int, Runtime]] = {}
-    """A forked process keeps its parent's too: collecting it would unregister sockets that the parent still polls."""
+    """A forked child keeps its parent's entry, because collecting it would unregister sockets that the parent polls."""
 
     @classmethod
     def current(cls) -> Runtime:
-        """The runtime of this process, started on first use."""
+        """Return this process's runtime, starting it on first use."""
         runtime = cls._by_pid.get(os.getpid())
         if runtime is None or runtime._forked:
             patcher = sys.modules.get("eventlet.patcher")
             if patcher and patcher.is_monkey_patched("thread"):
                 raise BadRequest("trimq does not support eventlet", advice="use the gevent, threads or prefork pool")
-            if runtime is not None:  # of a dead ancestor whose process id we have
+            if runtime is not None:  # inherited from a dead ancestor with the same pid
                 cls._by_pid[-id(runtime)] = cls._by_pid.pop(os.getpid())
             runtime = cls._by_pid.setdefault(os.getpid(), cls())
         runtime._start()
@@ -126,7 +127,7 @@ class Runtime:
         await anyio.sleep_forever()
 
     def _create_task(self, run: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """A task group cannot start a task from a callback."""
+        """Start a bare asyncio task, because a task group cannot start one from a callback."""
         task = self._loop.create_task(run())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -134,7 +135,10 @@ class Runtime:
     def call(self, work: Callable[[*Ts], Awaitable[T]], *args: *Ts) -> T:
         """Await `work` in the background thread, and return its result."""
         if not self.is_alive or _native("get_ident")() == self._thread:  # a finalizer can run in any thread
-            raise Disconnected("the connection cannot be used from here", advice="open a new one")
+            raise Disconnected(
+                "the connection cannot be used after a fork, at exit or from its own background thread",
+                advice="open a new one",
+            )
         waiter = _new_waiter()
         results: list[outcome.Maybe[T]] = []
 
@@ -147,12 +151,12 @@ class Runtime:
         return results.pop().unwrap()
 
     def soon(self, function: Callable[[*Ts], object], *args: *Ts) -> None:
-        """Call a function in the background thread, without waiting for it."""
+        """Schedule a call in the background thread, without waiting for it."""
         if self.is_alive:
             self._loop.call_soon_threadsafe(function, *args)
 
     def spawn(self, work: Callable[[*Ts], Awaitable[object]], *args: *Ts) -> None:
-        """Start a task, from the background thread. Its failure is logged, and ends no other task."""
+        """Start a task whose failure is logged and affects no other task. Call this from the background thread."""
 
         async def run() -> None:
             try:
@@ -164,7 +168,7 @@ class Runtime:
 
 
 class Doorbell:
-    """A socket that the background thread makes readable, for a thread, a greenlet or an event loop to wait on."""
+    """A wakeup socket. The background thread makes it readable, and a thread, greenlet or event loop waits on it."""
 
     def __init__(self) -> None:
         self.socket, self._writer = socket.socketpair()
@@ -178,7 +182,7 @@ class Doorbell:
                 self._writer.send(b"\0")
 
     def wait(self, timeout: float | None) -> None:
-        """Wait for a ring, and reset the bell. Check for work afterwards, since a ring meanwhile is absorbed."""
+        """Wait for a wakeup, then reset. Check for work afterwards, because a concurrent `ring` may be absorbed."""
         self.socket.settimeout(timeout)
         with suppress(TimeoutError, BlockingIOError):
             self.socket.recv(64)

@@ -1,4 +1,7 @@
-"""One client of one virtual host, shared by a process's kombu connections. It sends; other modules read through it."""
+"""The trimq client for one virtual host, shared by all kombu connections of a process.
+
+The session sends messages, and other modules use its client to consume.
+"""
 
 from __future__ import annotations
 
@@ -34,14 +37,14 @@ from trimq.wire.body.heartbeat import ConsumerData
 __all__ = ["PRIORITY_LEVELS", "Session", "session_for"]
 
 PRIORITY_LEVELS = 10
-"""Of a queue without `x-max-priority`."""
+"""Number of priority levels of a queue without `x-max-priority`."""
 NEAR = timedelta(hours=1)
-"""A revocation outlasts a timer this short without help."""
+"""A timer up to this long fires before a revocation can expire, so the revocation need not be extended."""
 _TIMER_LIMIT = re.compile(r"timerMaxDelaySec of (\d+) s")
 
 
 class _Membership:
-    """Lists the process among the consumer group's members while it consumes, for operators to see."""
+    """Registers the process as a member of the consumer group while it consumes, so that operators can see it."""
 
     def __init__(self, mq: Client, group: str) -> None:
         self.group = group
@@ -66,11 +69,11 @@ class _Membership:
         return describe(options, dict.fromkeys(self._topics, EVERYTHING), self._instance.clock.wall_ms())
 
     def _ids_changed(self) -> None:
-        """Members share messages, not queues."""
+        """Do nothing: pop consumers have no queues to rebalance."""
 
 
 class Session:
-    """Its methods run in the runtime's thread."""
+    """A shared client and its state. All methods must run in the runtime's thread."""
 
     def __init__(
         self, runtime: Runtime, settings: Settings, mq: Client, producer: Producer, reader: PullConsumer
@@ -83,7 +86,8 @@ class Session:
         self.revocations = Revocations(mq, producer, reader, self.topics, self.names)
         self.membership = _Membership(mq, self.names.group)
         self.inboxes: dict[str, Feed] = {}
-        """Reply queues. They belong to the process: `rpc://` declares one on a connection, and reads it on others."""
+        """Reply queues. They are per process, because `rpc://` declares one on one connection and reads it on others.
+        """
         self._producer = producer
         self._longest_timer = timedelta.max
 
@@ -94,7 +98,7 @@ class Session:
         return Feed(self.runtime, self.mq, self.reader, self.topics, ttl_s=ttl_s, expires_s=expires_s)
 
     async def check(self) -> None:
-        """Raise unless a name server responds."""
+        """Raise an exception unless a name server responds."""
         await self.mq.instance.namesrv.route(DEFAULT_TOPIC)
 
     async def enqueue(
@@ -106,7 +110,10 @@ class Session:
         ttl: timedelta | None = None,
         first_sent_ms: int | None = None,
     ) -> None:
-        """Store a message of a task queue; in a timer if it has an eta. `first_sent_ms`: if it is stored again."""
+        """Send a message to a task queue, as a delayed message if it has an eta.
+
+        Pass `first_sent_ms`, the original send time, when storing a received message again.
+        """
         if priority := priority_of(envelope):
             await self.topics.prioritise(topic, levels)
         ranked = priority > 0 or await self.topics.may_have_priorities(topic)
@@ -126,13 +133,13 @@ class Session:
         receipt, wait = await self._set_timer(message, wait)
         headers = envelope["headers"]
         if first_sent_ms is not None or (wait > NEAR and (headers.get("parent_id") or headers.get("retries"))):
-            # Its id was known before this timer existed, so it may be revoked already.
+            # The task id existed before this timer, so the task may already have been revoked.
             sent_ms = first_sent_ms or self.mq.instance.clock.wall_ms()
             with suppress(Denied):
                 await self.revocations.carry_over(envelope, sent_ms, receipt.queue.group, now + wait)
 
     async def _set_timer(self, message: Message, wait: timedelta) -> tuple[Receipt, timedelta]:
-        """Wait as long as the broker allows. The worker that gets a task too early sets the next timer."""
+        """Send with a delay, capped at the broker's limit. A worker that gets the task early sets another timer."""
         while True:
             wait = min(wait, self._longest_timer)
             try:
@@ -144,12 +151,12 @@ class Session:
                 self._longest_timer = longest
 
     async def broadcast(self, topic: str, envelope: Envelope, tag: str | None) -> None:
-        """Store a message for feeds. Those with the same tag stay in order."""
+        """Send a message to the feeds that read `topic`. Messages with the same tag stay in order."""
         await self.topics.ensure(topic)
         await self.mq.send(topic, pack(envelope), tag=tag, order_key=tag or topic, flag=FLAG)
 
     async def positions(self, topic: str, group: str) -> dict[Queue, tuple[int, int]]:
-        """For each queue of a topic and its retries: the consumer group's oldest unfinished offset, and its lag."""
+        """Return the consumer group's oldest unacknowledged offset and its lag, by queue, including retry queues."""
         route = await self.mq.instance.routes.refresh(topic)
         if route is None:
             return {}
@@ -175,7 +182,7 @@ def _sessions(runtime: Runtime) -> tuple[dict[Settings, Session], anyio.Lock]:
 
 
 async def session_for(runtime: Runtime, settings: Settings) -> Session:
-    """The process's session with these settings. It stays open until the process ends."""
+    """Return the process's session for these settings, opening it if necessary. It is never closed."""
     sessions, lock = _sessions(runtime)
     failures: list[Exception] = []
     opened = anyio.Event()

@@ -22,13 +22,13 @@ _OPTIONS_OF_KOMBU = frozenset({
     "interval_step", "max_retries",
 })  # fmt: skip
 _OPTIONS_ALWAYS_MET = frozenset({"confirm_publish", "polling_interval"})
-"""Every send is confirmed, and consumers are notified without polling."""
+"""Options that are accepted and ignored: every send is confirmed, and consumers are notified without polling."""
 _SSL_KEYS = frozenset({"ca_certs", "ca_data", "cert_reqs", "certfile", "check_hostname", "keyfile", "password"})
 
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """Connections with equal settings share a client."""
+    """The settings of a connection. Connections with equal settings share a client."""
 
     namesrv: str
     names: Names
@@ -39,12 +39,12 @@ class Settings:
 
     @classmethod
     def of(cls, connection: Any) -> Settings:
-        """Raises `BadRequest`."""
+        """Read the settings of a kombu connection. Raise `BadRequest` if they are invalid."""
         options = connection.transport_options
         if unknown := sorted(options.keys() - _OPTIONS - _OPTIONS_OF_KOMBU - _OPTIONS_ALWAYS_MET):
             raise BadRequest(
                 f"trimq does not support the transport options {', '.join(unknown)}",
-                advice=f"remove them; its options are {', '.join(sorted(_OPTIONS))}",
+                advice=f"remove them; the supported options are {', '.join(sorted(_OPTIONS))}",
             )
         host = connection.hostname or "127.0.0.1"
         namesrv = options.get("namesrv") or f"{f'[{host}]' if ':' in host else host}:{connection.port or DEFAULT_PORT}"
@@ -65,14 +65,14 @@ class Settings:
         )
 
     def tls_context(self) -> ssl.SSLContext | None:
-        """Raises `BadRequest`."""
+        """Return the TLS context, or None for plain text. Raise `BadRequest` if the TLS settings are invalid."""
         if isinstance(self.use_ssl, tuple):
             return _ssl_context({key.removeprefix("ssl_"): value for key, value in self.use_ssl})
         return tls_of(self.tls, os.environ) or tls_of(self.use_ssl, {})
 
 
 def _ssl_context(given: Mapping[str, Any]) -> ssl.SSLContext:
-    """From `broker_use_ssl`, with the keys of the AMQP or the Redis transport. Verifies unless told not to."""
+    """Build a context from `broker_use_ssl`, with the AMQP or Redis transport's keys. Verification is on by default."""
     if unknown := sorted(given.keys() - _SSL_KEYS):
         raise BadRequest(
             f"trimq does not support {', '.join(unknown)} in broker_use_ssl",
@@ -83,7 +83,7 @@ def _ssl_context(given: Mapping[str, Any]) -> ssl.SSLContext:
         if given.get("certfile"):
             context.load_cert_chain(given["certfile"], given.get("keyfile"), given.get("password"))
     except OSError as error:
-        raise BadRequest(f"a file of broker_use_ssl cannot be used: {error}") from None
+        raise BadRequest(f"cannot load a file in broker_use_ssl: {error}") from None
     verify = given.get("cert_reqs") not in (ssl.CERT_NONE, "none", "CERT_NONE")
     context.check_hostname = verify and bool(given.get("check_hostname", True))
     if not verify:
@@ -92,8 +92,8 @@ def _ssl_context(given: Mapping[str, Any]) -> ssl.SSLContext:
 
 
 def visibility_timeout(options: Mapping[str, Any]) -> float:
-    """The length of a lease. A live worker renews it, so one that is shorter than requested has the same effect."""
+    """Return the lease duration, capped at the broker's limit. The cap is harmless, because workers renew leases."""
     seconds = options.get("visibility_timeout", 60)
     if not isinstance(seconds, int | float) or not seconds >= 1:
-        raise BadRequest(f"visibility_timeout is {seconds!r}", advice="give a number of seconds, at least 1")
+        raise BadRequest(f"invalid visibility_timeout {seconds!r}", advice="use a number of seconds, at least 1")
     return min(seconds, INVISIBLE_MAX_S)

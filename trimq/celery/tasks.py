@@ -1,7 +1,7 @@
 """Consumes task queues within a channel's prefetch limit.
 
-For each replica group of a queue, a task waits for the broker's notification and then pops as many messages as the
-limit allows. Only messages that are valid, due and meant for this queue reach the application.
+For each replica group of a queue, a background task waits for the broker's notification and then pops as many messages
+as the limit allows. Only messages that are valid, due and addressed to this queue reach the application.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ log = library_log(__name__)
 
 HOLD_S = 15.0
 READ_AHEAD = 32
-"""Undelivered messages of a channel without a prefetch limit."""
+"""The prefetch limit of a channel that sets none."""
 POP_MAX = 1_000
 EARLY = timedelta(seconds=1)
-"""A task that arrives up to this early, since clocks differ, waits in the worker."""
+"""Allowance for clock skew. A task that arrives at most this early waits in the worker."""
 REVOCATIONS_S = 1.0
-"""How old the known revocations may be for a task without an eta, which a running worker's own list covers."""
+"""Maximum staleness of the known revocations for a task without an eta. A running worker's own list covers the gap."""
 CHECK_S = 0.25
-"""How often a consumer looks for new replica groups in the route that it has."""
+"""Interval for checking the cached route for new replica groups."""
 
 
 class Window:
@@ -65,14 +65,14 @@ class Window:
         lease.on_settled = self.free
 
     def vacate(self, lease: Lease) -> None:
-        """Stop counting a message before it is settled."""
+        """Stop counting an unsettled message against the limit."""
         if lease.on_settled is not None and not lease.settled:
             lease.on_settled = None
             self.free()
 
     @asynccontextmanager
     async def reserve(self) -> AsyncIterator[int]:
-        """Wait for free places, and hold a share of them for the length of the block."""
+        """Wait for free slots, and reserve a fair share of them for the duration of the block. Yields the count."""
         self._contenders += 1
         count = 0
         try:
@@ -89,7 +89,7 @@ class Window:
 
 
 class TaskQueue:
-    """One queue, as one channel reads it. Runs in the runtime's thread; another one takes from `ready`."""
+    """One channel's consumer of one queue. Runs in the runtime's thread, while the caller's thread drains `ready`."""
 
     def __init__(self, session: Session, leases: Leases, name: str) -> None:
         self.ready: deque[Lease] = deque()
@@ -103,7 +103,7 @@ class TaskQueue:
         self._stopped = anyio.Event()
 
     async def start(self, window: Window, on_message: Callable[[], None]) -> None:
-        """Begin to consume. Raises `Denied` if the account may not."""
+        """Start consuming. Raise `Denied` if the account lacks the right."""
         await self._session.topics.ensure(self._topic)
         for group in _readable(await self._session.topics.find(self._topic))[:1]:
             try:
@@ -114,14 +114,14 @@ class TaskQueue:
         self._session.runtime.spawn(self._run, window, on_message)
 
     async def stop(self) -> None:
-        """Stop consuming, and release what was not delivered."""
+        """Stop consuming, and release the undelivered messages."""
         self._scope.cancel()
         await self._stopped.wait()
         while self.ready:
             self._leases.settle(self.ready.popleft(), Outcome.RELEASE)
 
     async def get(self) -> Lease | None:
-        """Take one message, if there is one."""
+        """Lease one message, or return None if the queue is empty."""
         for _ in range(2):
             for group in await self._groups():
                 while found := await self._leases.pop(self._topic, group, 1):
@@ -132,7 +132,7 @@ class TaskQueue:
         return None
 
     async def purge(self) -> int:
-        """Delete the waiting messages, including those with an eta. Returns their number."""
+        """Delete the waiting messages, including those with an eta, and return their number."""
         await adopt_legacy_tasks(self._session, self._name, {})
         admin, count = self._session.mq.admin, 0
         groups = await self._groups()
@@ -184,7 +184,7 @@ class TaskQueue:
                     await anyio.sleep(after_miss.next_s())
                     continue
                 async with window.reserve() as count:
-                    with anyio.CancelScope(shield=True):  # whatever is popped has to be delivered or released
+                    with anyio.CancelScope(shield=True):  # every popped message must be delivered or released
                         found = await self._leases.pop(self._topic, group, count)
                         for lease in await self._screen(found):
                             window.occupy(lease)
@@ -192,7 +192,7 @@ class TaskQueue:
                 if found:
                     on_message()
                     after_miss.reset()
-                elif not backlog:  # all idle workers are notified: those that keep losing the race ask less often
+                elif not backlog:  # all idle workers are notified, so those that lose the race back off
                     await anyio.sleep(after_miss.next_s())
                 backlog = len(found) >= min(count, 2)
                 after_error.reset()
@@ -204,10 +204,10 @@ class TaskQueue:
                 await self._instance.routes.find_leader(group)
 
     async def _screen(self, found: list[Lease]) -> list[Lease]:
-        """The messages to deliver. The others are settled."""
+        """Return the messages to deliver, and settle the others."""
         valid = [lease for lease in found if self._decode(lease)]
         if special := [lease for lease in valid if self._destination(lease) or self._is_early(lease)]:
-            moved = await side_by_side(self._move_on, special, most=64)
+            moved = await side_by_side(self._reschedule, special, most=64)
             gone = {lease for lease, is_moved in zip(special, moved, strict=True) if is_moved}
             valid = [lease for lease in valid if lease not in gone]
         return await self._mark_revoked(valid) if any(task_id(lease.envelope) for lease in valid) else valid
@@ -221,12 +221,14 @@ class TaskQueue:
         return True
 
     def _destination(self, lease: Lease) -> str | None:
-        """The other queue to which a message belongs, of those that shared this topic in the first release."""
+        """Return the message's queue if it is not this one, else None. In the first release, queues could share a
+        topic.
+        """
         name = legacy_queue(lease.message, lease.envelope, self._topic)
         return name if name != self._name else None
 
     def _is_early(self, lease: Lease) -> bool:
-        """Its eta is beyond the broker's longest timer, or it was stored without one."""
+        """Return whether a task is not due yet: its eta exceeded the broker's longest timer, or it had no timer."""
         eta = eta_of(lease.envelope)
         return eta is not None and eta - self._session.now() > EARLY
 
@@ -235,12 +237,15 @@ class TaskQueue:
             await self._store_again(lease, name)
         return name is not None
 
-    async def _move_on(self, lease: Lease) -> bool:
-        """Store it where it belongs. If that fails, this worker takes it, and waits for its eta itself."""
+    async def _reschedule(self, lease: Lease) -> bool:
+        """Store the message again, in the right queue or with a new timer.
+
+        Returns False on failure. This worker then keeps the task and waits for its eta.
+        """
         try:
             await self._store_again(lease, self._destination(lease) or self._name)
         except TrimqError as error:
-            log.warning("task not rescheduled: it stays with this worker", extra={**lease.described, "error": error})
+            log.warning("cannot reschedule a task, so this worker keeps it", extra={**lease.described, "error": error})
             return False
         return True
 

@@ -1,4 +1,4 @@
-"""Creates the transport's topics on first use, and gives a queue priorities when a task first asks for one."""
+"""Creates the transport's topics on first use, and enables priorities on a topic when a task first has one."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Topics:
         self._mq = mq
         self._instance = mq.instance
         self._prioritised: dict[str, tuple[Route, float]] = {}
-        """For topics with priorities: the route and time of the last check."""
+        """For priority topics: the route and time of the last check."""
         self._plain: dict[str, tuple[Route, float, bool]] = {}
         """For topics with several queues: the route and time of the last check, and whether it found no priorities."""
 
@@ -35,18 +35,19 @@ class Topics:
         return routes.known(topic) or await routes.refresh(topic)
 
     async def ensure(self, topic: str) -> Route:
-        """The topic's route. A new topic has one queue in each replica group, which keeps its tasks in order.
+        """Return the topic's route, creating the topic if necessary.
 
-        That needs an admin. For other accounts the route is provisional, and their first send creates the topic.
-        Raises `Denied` if the brokers create no topics.
+        A new topic has one queue in each replica group, which keeps its tasks in order. Creating it needs admin rights.
+        Other accounts get a provisional route, and their first send creates the topic. Raises `Denied` if automatic
+        topic creation is off.
         """
         if (route := await self.find(topic)) is not None:
             return route
         routes = self._instance.routes
         if (template := await routes.refresh(DEFAULT_TOPIC)) is None:
             if not (await self._mq.admin.cluster()).groups:
-                raise NoRoute("no broker is registered at the name server")
-            raise Denied(f"the topic {topic} does not exist, and autoCreateTopicEnable is off", advice="create it")
+                raise NoRoute("no broker is registered with the name server")
+            raise Denied(f"topic {topic} does not exist, and autoCreateTopicEnable is off", advice="create it")
         route = template.provisional(topic, 1)
         try:
             for group in route.groups:
@@ -57,7 +58,10 @@ class Topics:
         return routes.known(topic) or route
 
     async def may_have_priorities(self, topic: str) -> bool:
-        """If so, every message needs a priority. Otherwise it should have none, so that it can be sent in a batch."""
+        """Return whether the topic may be a priority topic, in which every message needs a priority.
+
+        Messages for other topics should have no priority, so that they can be batched.
+        """
         route = await self.ensure(topic)
         if all(group.write_queues <= 1 for group in route.groups):
             return False
@@ -70,11 +74,14 @@ class Topics:
         return not plain
 
     async def prioritise(self, topic: str, levels: int) -> None:
-        """Make it a priority topic with at least so many levels, unless it is one. Raises `Denied`, `BadRequest`."""
+        """Convert the topic to a priority topic with at least `levels` levels, unless it already is one.
+
+        Raises `Denied` without admin rights, and `BadRequest` if the topic has logical queues.
+        """
         route = await self.ensure(topic)
         if route.owners:
             raise BadRequest(
-                f"the task has a priority, but its topic {topic} has logical queues, which support none",
+                f"the task has a priority, but its topic {topic} has logical queues, which do not support priorities",
                 advice="send it without a priority, or to another queue",
             )
         if await self._still_has_priorities(topic, route):
@@ -87,14 +94,15 @@ class Topics:
                 )
             except Denied as error:
                 raise Denied(
-                    f"the task has a priority, its topic {topic} has none, and this account may not change that",
+                    f"the task has a priority, but {topic} is not a priority topic, and this account may not "
+                    "convert it",
                     advice=f"trimq admin updateTopic -t '{topic}' -r {queues} -w {queues} -a +message.type=PRIORITY",
                 ) from error
         self._prioritised[topic] = route, anyio.current_time()
         self._plain.pop(topic, None)
 
     async def _still_has_priorities(self, topic: str, route: Route) -> bool:
-        """Recheck now and then: a topic that was deleted and recreated as a plain one can have the same route."""
+        """Return the cached result, rechecking periodically: a recreated plain topic can have the same route."""
         seen, at = self._prioritised.get(topic, (None, -inf))
         if seen is None or not seen.has_queues_of(route):
             return False

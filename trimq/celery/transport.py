@@ -1,4 +1,4 @@
-"""kombu's transport: one connection, its channels, and the wait for messages."""
+"""The kombu transport: a connection, its channels, and waiting for messages."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
 
     @property
     def session(self) -> Session:
-        """Of this process, also if the connection was opened before a fork."""
+        """The current process's session, even if the connection was opened before a fork."""
         if self._session is None or not self._session.runtime.is_alive:
             runtime = Runtime.current()
             self._session = runtime.call(session_for, runtime, self._settings)
@@ -67,7 +67,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
         return super().establish_connection()
 
     def close_at_exit(self) -> None:
-        """Send the last acknowledgements even if the program never closes its connection."""
+        """Close the channels at exit, to send the last acknowledgements even if the connection is left open."""
         atexit.unregister(self._close_channels)
         atexit.register(self._close_channels)
 
@@ -94,14 +94,14 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
             loop.remove(self._doorbell.socket.fileno())
 
     def _on_doorbell(self) -> None:
-        """Deliver one message per turn of the worker's loop, so that its acknowledgements do not wait for the rest."""
+        """Deliver one message per iteration of the worker's loop, so that acknowledgements do not wait for the rest."""
         if not self._deliver_one():
             self.doorbell.wait(0)
             if self._deliver_one():
                 self.doorbell.ring()
 
     def interrupt(self) -> None:
-        """Make `drain_events` return, or the worker's loop turn. May be called from any thread."""
+        """Wake up `drain_events` or the worker's event loop. Thread-safe."""
         self._interrupted = True
         if (doorbell := self._doorbell) is not None:
             doorbell.ring()
@@ -117,10 +117,10 @@ class Transport(virtual.Transport):  # type: ignore[misc]  # kombu has no types
             if left is not None and left <= 0:
                 raise TimeoutError
             self.doorbell.wait(left)
-        if self._hub is not None:  # more may be ready, and the bell was reset here
+        if self._hub is not None:  # this call reset the doorbell, but more may be ready
             self.doorbell.ring()
 
     def _deliver_one(self) -> bool:
-        """Commands go first, so that a revocation overtakes the tasks that are prefetched."""
+        """Deliver one message, if any is ready. Feeds go first, so that a revocation overtakes prefetched tasks."""
         channels = tuple(self.channels)
         return any(each.deliver_from_feed() for each in channels) or any(each.deliver_task() for each in channels)

@@ -1,4 +1,4 @@
-"""Adapts a Celery worker whose broker is trimq. Nothing here affects other workers, or programs that only send."""
+"""Adapts a Celery worker whose broker is trimq. Other workers and programs that only send are not affected."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ def install() -> None:
 
 
 def is_running() -> bool:
-    """Whether this process is a worker on trimq."""
+    """Return whether this process is a Celery worker that uses trimq."""
     return _running
 
 
 def mark_revoked(task_id: str) -> None:
-    """Have the worker discard this task when it gets it."""
+    """Make the worker discard this task when it receives it."""
     if (state := sys.modules.get("celery.worker.state")) is not None:
         state.revoked.add(task_id)
 
@@ -35,7 +35,7 @@ def mark_revoked(task_id: str) -> None:
 @cache
 def warn_unavailable(topic: str) -> None:
     log.warning(
-        "this worker runs without remote control or events: it needs to send to and read a topic",
+        "remote control or events are disabled for this worker: they need the rights to send to and consume a topic",
         extra={"topic": topic},
     )
 
@@ -49,7 +49,7 @@ def _adapt(sender: Any, **_: Any) -> None:
             return
     global _running
     _running = True
-    for step in (Mingle, Gossip):  # Celery enables them by a list of transports with fanout
+    for step in (Mingle, Gossip):  # Celery enables these only for listed transports
         step.compatible_transports = {*step.compatible_transports, "trimq"}
 
     class PromptAcks(bootsteps.Step):  # type: ignore[misc]  # Celery has no types
@@ -63,7 +63,7 @@ def _adapt(sender: Any, **_: Any) -> None:
 
 
 def _wake_on_call_soon(consumer: Any) -> None:
-    """Before Celery 5.7, a pool's acknowledgement waited until the consumer next woke up: for up to two seconds."""
+    """Wake the consumer when the pool acknowledges a task. Before Celery 5.7, that could take up to two seconds."""
     call_soon = consumer.call_soon
 
     @wraps(call_soon)

@@ -1,1 +1,1 @@
-"""The web console: `trimq console`, and part of `trimq standalone`. `docs/console.md` is its manual."""
+"""The web console, served by `trimq console` and `trimq standalone`. See docs/console.md."""

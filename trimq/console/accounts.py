@@ -1,4 +1,4 @@
-"""The page and actions for accounts. The brokers decide who may use them."""
+"""The page and actions for accounts. The brokers perform the authorization."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ __all__ = ["AccountPages"]
 
 AUDIT_MAX = 500
 TOGETHER_MS = 2_000
-"""The same change in several replica groups within this time is one row of the audit log."""
+"""Identical changes in several replica groups within this time are merged into one row of the audit log."""
 
 
 class AccountPages:
@@ -23,7 +23,7 @@ class AccountPages:
         self._admin = admin
 
     async def accounts(self, _: Arguments) -> Row:
-        """All accounts and the audit log; `unable` says why the brokers do not provide them."""
+        """Return all accounts and the audit log. If the brokers refuse, the key `unable` has the reason."""
         try:
             accounts = await self._admin.accounts()
         except (Denied, BrokerError) as error:
@@ -86,7 +86,7 @@ class AccountPages:
 
 
 async def _with_secret(secret: str, change: Awaitable[object]) -> Row:
-    """The secret is shown even if only some replica groups took it, since nobody could log in there otherwise."""
+    """Apply `change` and return the secret, even after a partial failure: some replica groups already require it."""
     try:
         await change
     except ChangeFailed as failure:
@@ -97,6 +97,6 @@ async def _with_secret(secret: str, change: Awaitable[object]) -> Row:
 
 
 def _rights(arguments: Arguments) -> list[tuple[str, str]]:
-    """From `send`, `read` and `use`, each with names separated by spaces, and `look`."""
+    """Build rights from the space-separated names in `send`, `read` and `use`, and the flag `look`."""
     send, read, use = (arguments.get(word, "").replace(",", " ").split() for word in ("send", "read", "use"))
     return rights_of(send, read, use, bool(arguments.get("look")))

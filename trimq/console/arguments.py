@@ -8,12 +8,27 @@ from typing import Any
 
 from trimq.client.model import Queue
 from trimq.errors import BadRequest
+from trimq.message.names import LOGICAL_GROUP
 
-__all__ = ["PAGE_SIZE", "Arguments", "Row", "integer", "matching", "needed", "paged", "queue_of", "queue_text", "time"]
+__all__ = [
+    "LOGICAL_LABEL",
+    "PAGE_SIZE",
+    "Arguments",
+    "Row",
+    "integer",
+    "matching",
+    "needed",
+    "paged",
+    "queue_of",
+    "queue_text",
+    "time",
+]
 
 Arguments = Mapping[str, str]
-Row = dict[str, Any]  # Any: what JSON holds
+Row = dict[str, Any]  # Any: any JSON value
 PAGE_SIZE = 25
+LOGICAL_LABEL = "logical"
+"""Shown in place of the pseudo broker name of logical queues, as on the command line."""
 
 
 def needed(arguments: Arguments, name: str) -> str:
@@ -35,33 +50,33 @@ def integer(arguments: Arguments, name: str, least: int, most: int, default: int
 
 
 def time(text: str) -> datetime:
-    """From milliseconds since 1970."""
+    """Parse a time given in milliseconds since the Unix epoch."""
     try:
         return datetime.fromtimestamp(int(text) / 1000, tz=UTC)
     except (ValueError, OverflowError, OSError):
-        raise BadRequest(f"{text[:40]!r} is not a time", advice="") from None
+        raise BadRequest(f"{text[:40]!r} is not a valid time", advice="") from None
 
 
 def queue_of(topic: str, text: str) -> Queue:
-    """The inverse of `queue_text`."""
+    """Parse the output of `queue_text`. The caller must resolve `LOGICAL_LABEL`."""
     group, _, number = text.rpartition(":")
     if not group or not number.isdecimal():
-        raise BadRequest(f"{text!r} is not a queue", advice="write it like broker-a:3")
+        raise BadRequest(f"{text!r} is not a valid queue", advice="use the form broker-a:3")
     return Queue(topic, group, int(number))
 
 
 def queue_text(queue: Queue) -> str:
-    return f"{queue.group}:{queue.id}"
+    return f"{LOGICAL_LABEL if queue.group == LOGICAL_GROUP else queue.group}:{queue.id}"
 
 
 def matching(arguments: Arguments) -> Callable[[str], bool]:
-    """Whether a name contains the filter `q`, in any case."""
+    """Return a predicate that tests whether a name contains the filter `q`, ignoring case."""
     word = arguments.get("q", "").strip().lower()
     return lambda name: word in name.lower()
 
 
 def paged(rows: Sequence[Row], arguments: Arguments, default: str, keys: Mapping[str, Callable[[Row], Any]]) -> Row:
-    """One `page` of the rows, ordered by `sort`: a name in `keys`, after a minus for descending."""
+    """Sort the rows and return the requested `page`. `sort` is a name in `keys`, prefixed with "-" for descending."""
     sort = arguments.get("sort") or default
     if (key := keys.get(sort.removeprefix("-"))) is None:
         raise BadRequest(f"cannot sort by {sort[:40]!r}", advice=f"the columns are {', '.join(keys)}")

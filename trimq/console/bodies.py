@@ -1,4 +1,4 @@
-"""Message bodies as a page shows them."""
+"""Formats message bodies for display."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ __all__ = ["IN_LIST", "IN_PAGE", "shown_body"]
 
 IN_LIST = 2 << 10
 IN_PAGE = 64 << 10
-"""The bytes of a body that are shown in a table, and on the message's own page."""
+"""Maximum bytes of a body shown in a table, and on the message's own page."""
 _CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 
 
 def shown_body(body: bytes, limit: int) -> Row:
-    """The start of a body as text or, if it is `binary`, in hexadecimal; `cut` if there is more."""
+    """Return the start of a body as text, or in hexadecimal if it is `binary`. The key `cut` marks truncation."""
     cut = len(body) > limit
     try:  # the limit may fall within a character
         text = codecs.getincrementaldecoder("utf-8")().decode(body[:limit], final=not cut)

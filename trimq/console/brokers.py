@@ -1,4 +1,4 @@
-"""The page and actions for the brokers themselves: configuration, statistics, leadership and exported definitions."""
+"""The page and actions for brokers: configuration, statistics, leadership transfer and exported definitions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class BrokerPages:
         self._admin = admin
 
     async def settings(self, arguments: Arguments) -> Row:
-        """Each replica's configuration or, with `figures`, its statistics; key by key."""
+        """Return each replica's configuration or, with `figures`, its statistics, grouped by key."""
         read = self._admin.replica_stats if arguments.get("figures") else self._admin.replica_config
         tables: dict[str, Mapping[str, str]] = {}
 
@@ -37,7 +37,7 @@ class BrokerPages:
         await self._admin.transfer_leader(needed(arguments, "group"), arguments.get("node", ""))
 
     async def definitions(self, _: Arguments) -> Row:
-        """All topics and consumer groups, as the actions `create_topic` and `create_group` take them."""
+        """Return all topics and consumer groups, as arguments for the `create_topic` and `create_group` actions."""
         await self._admin.session.require_full_view()
         topics = [
             {"name": it.name, "queues": next(iter(it.brokers.values())).write_queues, "perm": it.perm, "type": it.type}

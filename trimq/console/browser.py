@@ -1,4 +1,4 @@
-"""One open page: the protocol of its WebSocket.
+"""The WebSocket protocol between the console and a browser tab.
 
 | the browser sends | and receives |
 |---|---|
@@ -28,16 +28,16 @@ __all__ = ["Browser"]
 
 WATCHES_MAX: Final = 12
 ACTIONS_MAX: Final = 8
-"""Of one browser, at a time."""
+"""Maximum concurrent watches and actions per browser."""
 WAITING_MAX: Final = 256
-"""A browser that asks on while so many answers wait for it is let go."""
+"""A browser that sends a request while more than this many frames are queued for it is disconnected."""
 ACTION_S: Final = 60.0
-TAKE_S: Final = 30.0
-"""A browser that takes nothing for so long is let go."""
+SEND_TIMEOUT_S: Final = 30.0
+"""A browser is disconnected if a send to it blocks for this long."""
 
 
 class _BrowserMessage(msgspec.Struct, forbid_unknown_fields=True):
-    """Anything that a browser says."""
+    """Any message from a browser."""
 
     watch: int | None = None
     leave: int | None = None
@@ -52,25 +52,25 @@ class _BrowserMessage(msgspec.Struct, forbid_unknown_fields=True):
 
 @dataclass(slots=True)
 class Browser:
-    """One open page."""
+    """The connection of one browser tab."""
 
     socket: WebSocketConnection
     nursery: trio.Nursery
     logins: Logins
     account: Dashboard | None = None
     _waiting: dict[object, bytes] = field(default_factory=dict)
-    """What it has not taken yet: the newest reading of each feed it watches, and answers."""
+    """Unsent frames: responses, and the latest reading of each watched feed."""
     _more: trio.Event = field(default_factory=trio.Event)
     _watches: dict[int, Callable[[], None]] = field(default_factory=dict)
     _acting: int = 0
 
     def push(self, key: object, frame: bytes) -> None:
-        """Send this when the browser takes it, instead of what waits under the same key."""
+        """Queue a frame, replacing any unsent frame with the same key."""
         self._waiting[key] = frame
         self._more.set()
 
     async def serve(self) -> None:
-        """Until it goes. Raises `ConnectionClosed`."""
+        """Handle the browser's messages until it disconnects, which raises `ConnectionClosed`."""
         self.nursery.start_soon(self._send)
         try:
             while True:
@@ -78,9 +78,9 @@ class Browser:
                 try:
                     message = msgspec.json.decode(data, type=_BrowserMessage)
                 except msgspec.MsgspecError as error:
-                    await self.socket.aclose(1008, f"not understood: {error}"[:100])
+                    await self.socket.aclose(1008, f"invalid message: {error}"[:100])
                     return
-                self._hear(message)
+                self._dispatch(message)
         finally:
             for leave in self._watches.values():
                 leave()
@@ -94,16 +94,16 @@ class Browser:
                 while self._waiting:
                     key = next(iter(self._waiting))
                     frame = self._waiting.pop(key)
-                    with trio.move_on_after(TAKE_S) as taking:
+                    with trio.move_on_after(SEND_TIMEOUT_S) as taking:
                         await self.socket.send_message(frame.decode())
                     if taking.cancelled_caught:
                         self.nursery.cancel_scope.cancel()
 
-    def _hear(self, message: _BrowserMessage) -> None:
+    def _dispatch(self, message: _BrowserMessage) -> None:
         if len(self._waiting) > WAITING_MAX:
             self.nursery.cancel_scope.cancel()
         elif message.login is not None:
-            self._start(message, self._enter, message.login)
+            self._start(message, self._log_in, message.login)
         elif message.logout:
             self.logins.tokens.pop(message.logout, None)
             self.nursery.cancel_scope.cancel()
@@ -118,17 +118,17 @@ class Browser:
         elif message.watch is not None:
             self._watch(message.watch, message, self.account)
         elif message.do not in self.account.actions:
-            self._respond(message, {"error": f"there is no action {message.do!r}"})
+            self._respond(message, {"error": f"unknown action {message.do!r}"})
         else:
             self._start(message, self.account.actions[message.do], message.arguments)
 
     def _respond(self, message: _BrowserMessage, response: Mapping[str, object]) -> None:
-        self.push(("answer", message.id), msgspec.json.encode({"id": message.id, **response}))
+        self.push(("response", message.id), msgspec.json.encode({"id": message.id, **response}))
 
     def _watch(self, number: int, message: _BrowserMessage, account: Dashboard) -> None:
         self._watches.pop(number, lambda: None)()
         if len(self._watches) >= WATCHES_MAX:
-            self._respond(message, {"error": f"{WATCHES_MAX} feeds are watched already"})
+            self._respond(message, {"error": f"cannot watch more than {WATCHES_MAX} feeds"})
             return
 
         def take(reading: bytes) -> None:
@@ -137,13 +137,13 @@ class Browser:
         try:
             self._watches[number] = account.feeds.watch(message.what, message.arguments, take)
         except KeyError:
-            self._respond(message, {"error": f"there is no feed {message.what!r}"})
+            self._respond(message, {"error": f"unknown feed {message.what!r}"})
         account.sampler.hurry()
 
     def _start(self, message: _BrowserMessage, action: Action, arguments: Mapping[str, str]) -> None:
         async def act() -> None:
             response: Mapping[str, object] = {
-                "error": f"not finished within {ACTION_S:g} s: check whether it completed"
+                "error": f"timed out after {ACTION_S:g} s: check whether the action completed"
             }
             with trio.move_on_after(ACTION_S):
                 response = await outcome("done", action(arguments))
@@ -151,12 +151,12 @@ class Browser:
             self._respond(message, response)
 
         if self._acting >= ACTIONS_MAX:
-            self._respond(message, {"error": f"{ACTIONS_MAX} actions are in progress: wait for them"})
+            self._respond(message, {"error": f"{ACTIONS_MAX} actions are already in progress: wait for one to finish"})
         else:
             self._acting += 1
             self.nursery.start_soon(act)
 
-    async def _enter(self, given: Mapping[str, str]) -> str:
+    async def _log_in(self, given: Mapping[str, str]) -> str:
         token = await self.logins.log_in(given.get("user", ""), given.get("secret", ""))
         self.account = self.logins.tokens[token]
         return token

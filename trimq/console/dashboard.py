@@ -1,6 +1,7 @@
-"""The feeds and actions of one account, which all its browsers share.
+"""The feeds and actions of one account, shared by all its browsers.
 
-A feed's arguments are those of the page's URL, and its result becomes JSON. Times are milliseconds since 1970.
+A feed's arguments come from the page's URL, and its result is encoded as JSON. Times are milliseconds since the Unix
+epoch.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ Action = Callable[[Arguments], Awaitable[object]]
 
 
 class Dashboard:
-    """Its background tasks run in `nursery`."""
+    """The feeds and actions that use one client. Background tasks run in `nursery`."""
 
     def __init__(self, client: Client, drills: Drills, nursery: trio.Nursery) -> None:
         self.admin = admin = client.admin
@@ -87,7 +88,10 @@ class Dashboard:
         *,
         filtered: bool = False,
     ) -> Feed:
-        """Adds the key `silent`: why parts are missing. `filtered`: brokers omit what the account may not see."""
+        """Return a feed that reports missing data, with the reasons, under the key `silent`.
+
+        Pass `filtered` if the brokers silently omit what the account may not see.
+        """
 
         async def with_gaps(arguments: Arguments) -> Row:
             async with self.admin.session.partial_results() as gaps:
@@ -100,7 +104,7 @@ class Dashboard:
         return Feed(with_gaps, every_s, news or self._changed)
 
     def _change(self, action: Action) -> Action:
-        """Pages are read again afterwards, even after a failure: it may have been partial."""
+        """Wrap an action so that pages refresh after it, even if it fails: it may have been partly applied."""
 
         async def run(arguments: Arguments) -> object:
             try:
@@ -129,7 +133,10 @@ class Dashboard:
         self._drills.stop()
 
     async def _require_admin(self) -> None:
-        """No broker sees a drill, so the check is a request that only admins may make. Raises `TrimqError`."""
+        """Raise `TrimqError` unless the account is an admin.
+
+        A drill involves none of the cluster's brokers, so this checks by sending them an admin-only request.
+        """
         if self.admin.session.logged_in:
             async with self.admin.session.partial_results():
                 await self.admin.accounts()

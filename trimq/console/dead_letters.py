@@ -26,7 +26,7 @@ REASONS_MAX = 200
 CACHED_GROUPS = 8
 REDRIVEN_MAX = 10_000
 REDRIVEN_MAX_BYTES = 64 << 20
-"""One action redrives at most this many letters, and holds at most this much of those that it selects by reason."""
+"""Limits of one redrive action: the number of dead letters, and the bytes buffered when selecting by reason."""
 EXPORTED_MAX_CHARS = 8 << 20
 
 
@@ -35,10 +35,10 @@ class DeadLetterPages:
         self._admin = admin
         self._traffic = traffic
         self._reasons: dict[DeadLetterQueue, Reasons] = {}
-        """Grouping reads the letters, so it is repeated only when a group's counts change."""
+        """Cache keyed by a consumer group's counts, because grouping by reason has to read the dead letters."""
 
     async def dead(self, arguments: Arguments) -> Row:
-        """The consumer groups that have dead letters; with `group`, its reasons and a page of its letters."""
+        """Return the consumer groups with dead letters or, with `group`, its reasons and one page of messages."""
         if group := arguments.get("group"):
             return await self._of_group(group, arguments)
         names = [name for name in (await self._traffic.current()).topics if name.startswith(DLQ_PREFIX)]
@@ -69,7 +69,7 @@ class DeadLetterPages:
         return {"group": group, "reasons": reasons, "totals": _totals(reasons), "rows": rows, "next": page.cursor}
 
     async def _by_reason(self, counts: DeadLetterQueue) -> list[Row]:
-        """The rows add up to `counts`: one without an id stands for the letters that were not grouped."""
+        """Return one row per reason. A final row without an id counts the rest, so that the rows add up to `counts`."""
         found = self._reasons.get(counts) or await self._admin.dead_letter_reasons(counts.group)
         others = [item for item in self._reasons.items() if item[0].group != counts.group]
         self._reasons = dict([*others[1 - CACHED_GROUPS :], (counts, found)])
@@ -95,7 +95,7 @@ class DeadLetterPages:
         return rows
 
     async def redrive(self, arguments: Arguments) -> Row:
-        """Redrive the `letters` (`broker-a:0@17 ...`), the open ones of a `reason`, or all open ones."""
+        """Redrive the listed `letters` (`broker-a:0@17 ...`), or else all open ones, optionally of one `reason`."""
         body = arguments.get("body")
         to: Literal["group", "topic"] = "topic" if arguments.get("to") == "topic" else "group"
         sent, errors = 0, list[str]()
@@ -114,7 +114,7 @@ class DeadLetterPages:
         return {"sent": sent, "failed": len(errors), "reason": errors[0] if errors else "", "more": more}
 
     async def export_letters(self, arguments: Arguments) -> Row:
-        """A group's dead letters as JSON lines, as many as fit into one response."""
+        """Return a consumer group's dead letters as JSON lines, as many as fit in one response."""
         lines, capacity = list[str](), EXPORTED_MAX_CHARS
         async with self._admin.dead_letters(needed(arguments, "group")) as dead, aclosing(dead.read()) as letters:
             async for letter in letters:
@@ -126,7 +126,7 @@ class DeadLetterPages:
 
 
 async def _chosen(letters: DeadLetters, arguments: Arguments) -> tuple[list[Buried] | None, bool]:
-    """The letters to redrive, None for all open ones; and whether more match."""
+    """Return the dead letters to redrive (None means all open ones), and whether more match."""
     found: list[Buried] = []
     if reason := _reason(arguments):
         size = 0
@@ -150,11 +150,11 @@ async def _chosen(letters: DeadLetters, arguments: Arguments) -> tuple[list[Buri
 
 
 def _reason(arguments: Arguments) -> tuple[str, str] | None:
-    """An error type and a reason, from the id of their row."""
+    """Parse the `reason` argument, a row id, into an error type and a reason."""
     try:
         return msgspec.json.decode(arguments["reason"], type=tuple[str, str]) if arguments.get("reason") else None
     except msgspec.MsgspecError:
-        raise BadRequest("the reason in this URL is incomplete", advice="") from None
+        raise BadRequest("the reason in this URL is invalid", advice="") from None
 
 
 def _totals(rows: list[Row]) -> Row:

@@ -1,4 +1,4 @@
-"""Runs `trimq drill` on a cluster that is started for it, never on the one that the console shows."""
+"""Runs `trimq drill` on a temporary cluster, never on the one that the console shows."""
 
 from __future__ import annotations
 
@@ -22,26 +22,26 @@ __all__ = ["Drills", "Report"]
 
 FAULTS = ("kill", "pause", "restart", "partition", "disk-full", "disk-error")
 RATE = 300
-"""Messages a second: the machine has other work."""
+"""Messages per second. Kept low, because the machine has other work."""
 END_S = 5.0
-_ROUND = re.compile(r"round \d+/\d+: .* at (.+), leader of (\S+): next OK after (\d+) ms")
+_ROUND = re.compile(r"round \d+/\d+: .* at (.+), leader of (\S+): recovered in (\d+) ms")
 
 
 @dataclass(slots=True)
 class Report:
-    """A drill as far as it has come."""
+    """The progress and result of a drill."""
 
     fault: str
     planned: int
     state: str = "running"
-    """Then `held`, `violated`, `invalid` (it proves nothing) or `stopped`."""
+    """When finished: `held` (passed), `violated` (failed), `invalid` (inconclusive) or `stopped`."""
     rounds: list[tuple[str, str, int]] = field(default_factory=list)
-    """Who was hit, the leader of which group, and milliseconds to the next acknowledgement."""
+    """For each round: the victim, its replica group, and the recovery time in milliseconds."""
     result: dict[str, object] | None = None
     last_words: str = ""
 
-    def hear(self, line: str) -> None:
-        """Take a line that the command printed."""
+    def parse_line(self, line: str) -> None:
+        """Parse one line of the command's output."""
         if found := _ROUND.match(line):
             self.rounds.append((found[1], found[2], int(found[3])))
         elif line.startswith('{"rounds"'):
@@ -51,7 +51,7 @@ class Report:
 
 
 class Drills:
-    """One at a time, for all browsers; it goes on when the browser that began it leaves."""
+    """Runs one drill at a time, visible to all browsers. It continues if the browser that started it disconnects."""
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.last: Report | None = None
@@ -60,11 +60,11 @@ class Drills:
         self._scope = trio.CancelScope()
 
     def start(self, fault: str, rounds: int) -> None:
-        """Raises `BadRequest` while another runs."""
+        """Start a drill. Raise `BadRequest` if the fault is unknown or a drill is already running."""
         if fault not in FAULTS:
-            raise BadRequest(f"there is no fault {fault!r}", advice=f"there are {', '.join(FAULTS)}")
+            raise BadRequest(f"unknown fault {fault!r}", advice=f"choose one of {', '.join(FAULTS)}")
         if self.last is not None and self.last.state == "running":
-            raise BadRequest("a drill is under way", advice="wait for it, or stop it")
+            raise BadRequest("a drill is already running", advice="wait for it, or stop it")
         self.last, self._scope = Report(fault, rounds), trio.CancelScope()
         self._nursery.start_soon(self._run, self.last)
         self.news.notify()
@@ -75,29 +75,29 @@ class Drills:
     async def _run(self, report: Report) -> None:
         state = "stopped"
         try:
-            home = tempfile.TemporaryDirectory(prefix="trimq-drill-")
+            directory = tempfile.TemporaryDirectory(prefix="trimq-drill-")
             try:
                 with self._scope:
-                    status = await self._follow(report, home.name)
+                    status = await self._follow(report, directory.name)
                     state = {0: "held", 1: "violated"}.get(status, "invalid") if report.result else "invalid"
             finally:
                 with trio.CancelScope(shield=True):
-                    await trio.to_thread.run_sync(_clear, home)
+                    await trio.to_thread.run_sync(_clear, directory)
         except* OSError as failed:
             state, report.last_words = "invalid", str(failed.exceptions[0])
         report.state = state
         self.news.notify()
 
-    async def _follow(self, report: Report, home: str) -> int:
+    async def _follow(self, report: Report, directory: str) -> int:
         options = f"--base-port 0 --json --fault {report.fault} --rounds {report.planned} --rate {RATE}"
         run = partial(
             trio.run_process,
-            [sys.executable, "-m", "trimq.cli", "drill", "--dir", f"{home}/cluster", *options.split()],
+            [sys.executable, "-m", "trimq.cli", "drill", "--dir", f"{directory}/cluster", *options.split()],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             check=False,
             deliver_cancel=_interrupt,
-            # Addresses and accounts in the environment belong to the cluster that is shown.
+            # Addresses and credentials in the environment belong to the real cluster.
             env={key: value for key, value in os.environ.items() if not key.startswith(("TRIMQ_", "NAMESRV_"))},
         )
         async with trio.open_nursery() as nursery:
@@ -108,7 +108,7 @@ class Drills:
                 async for data in process.stdout:
                     *lines, rest = (rest + data).split(b"\n")
                     for line in lines:
-                        report.hear(line.decode(errors="replace"))
+                        report.parse_line(line.decode(errors="replace"))
                     self.news.notify()
         return await process.wait()
 
@@ -119,10 +119,10 @@ async def _interrupt(process: trio.Process) -> None:
     process.kill()
 
 
-def _clear(home: tempfile.TemporaryDirectory[str]) -> None:
-    """End the brokers that a killed drill left, and delete their data."""
+def _clear(directory: tempfile.TemporaryDirectory[str]) -> None:
+    """Stop any brokers left by a killed drill, and delete their data."""
     from trimq.testing.local_cluster import STATE_FILE, LocalCluster
 
-    with home:
-        for state in Path(home.name).rglob(STATE_FILE):
+    with directory:
+        for state in Path(directory.name).rglob(STATE_FILE):
             LocalCluster.load(state.parent).stop()

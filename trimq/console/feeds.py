@@ -1,7 +1,7 @@
-"""What pages show, read once for all browsers that look at it.
+"""Feeds: the data that pages show, fetched once for all browsers that watch it.
 
-A feed has a name and arguments. It is read while somebody watches it, and each reading is encoded once. A browser gets
-the newest one when it has taken the one before: who is slow misses some, and nothing piles up.
+A feed is identified by its name and arguments. It is polled only while a browser watches it, and each reading is
+encoded once. A slow browser skips to the latest reading, so no backlog builds up.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ __all__ = ["READ_S", "Feed", "Feeds", "News", "outcome"]
 log = logging.getLogger(__name__)
 
 LEAST_S = 0.02
-"""Between two readings, however much is new."""
+"""Minimum interval between two readings."""
 READ_S = 15.0
-"""A reading may take so long."""
+"""Timeout of one reading."""
 BACKOFF_S = 10.0
-"""A slow feed pauses for ten times as long as its reading took, up to this."""
+"""A slow feed pauses for ten times the duration of its last reading, up to this limit."""
 
 
 class News:
-    """Wakes those who wait. Who takes `next` before his work misses nothing that is told during it."""
+    """A repeatable event. Get `next` before doing work and wait on it afterwards, to miss no notification."""
 
     def __init__(self) -> None:
         self.next = trio.Event()
@@ -41,12 +41,12 @@ class News:
 
 @dataclass(frozen=True, slots=True)
 class Feed:
-    """How to read one kind of feed."""
+    """The read function and polling interval of one kind of feed."""
 
     read: Callable[[Arguments], Awaitable[object]]
     every_s: float
     news: News = field(default_factory=News)
-    """Tells when a reading is due earlier."""
+    """Notified to trigger an early reading."""
 
 
 @dataclass(slots=True)
@@ -57,7 +57,7 @@ class _Running:
 
 
 class Feeds:
-    """All feeds that are watched. `kinds`: by name."""
+    """Polls the feeds that are being watched. `kinds` maps names to feeds."""
 
     def __init__(self, kinds: Mapping[str, Feed], nursery: trio.Nursery) -> None:
         self._kinds = kinds
@@ -66,13 +66,13 @@ class Feeds:
 
     @property
     def watched(self) -> frozenset[str]:
-        """Names of the feeds that somebody watches."""
+        """The names of the feeds that have watchers."""
         return frozenset(name for name, _ in self._running)
 
     def watch(self, name: str, arguments: Arguments, take: Callable[[bytes], None]) -> Callable[[], None]:
-        """Call `take` with the newest reading, now and whenever there is another; until what is returned is called.
+        """Call `take` with the feed's latest reading and each later one. Return a function that unsubscribes.
 
-        Raises `KeyError` for a name that is none.
+        Raises `KeyError` if `name` is unknown.
         """
         kind = self._kinds[name]
         key = name, msgspec.json.encode(dict(sorted(arguments.items())))
@@ -110,9 +110,10 @@ class Feeds:
 
 
 async def outcome(key: str, work: Awaitable[object]) -> Mapping[str, object]:
-    """The result under `key`, or under `error` one line for people.
+    """Await `work`, and return `{key: result}` or `{"error": message}`.
 
-    A mistake of the console's own is logged and told as well: it must not end the broker of `trimq standalone`.
+    Bugs in the console are logged and returned as errors too, so that they cannot crash the broker of `trimq
+    standalone`.
     """
     try:
         return {key: await work}
@@ -123,5 +124,5 @@ async def outcome(key: str, work: Awaitable[object]) -> Mapping[str, object]:
         text = " ".join(str(error).split()) or type(error).__name__
         if not isinstance(error, TrimqError | OSError | ValueError):
             log.exception("console request failed")
-            text = f"the console failed: {error!r} (its log has the traceback)"
+            text = f"internal console error: {error!r} (see its log for the traceback)"
     return {"error": text}

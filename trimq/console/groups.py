@@ -21,8 +21,8 @@ from trimq.errors import BadRequest, TrimqError
 __all__ = ["GroupPages"]
 
 MEMBER_S = 2.0
-"""How long a member may take to report on itself."""
-_NOBODY = Members([], "", "", "", {}, [])
+"""Timeout for a member's running info."""
+_NO_MEMBERS = Members([], "", "", "", {}, [])
 _SORT_KEYS: dict[str, Callable[[Row], Any]] = {
     "name": lambda row: row["name"].lower(),
     **{name: itemgetter(name) for name in ("lag", "members", "retries", "topics")},
@@ -39,7 +39,7 @@ class GroupPages:
         self._traffic = traffic
 
     async def groups(self, arguments: Arguments) -> Row:
-        """One page of the groups that match `q`, with the totals of all of them; and the connected producers."""
+        """Return one page of the consumer groups that match `q`, totals over all pages, and the connected producers."""
         now, matches = await self._traffic.current(), matching(arguments)
         groups, rates = await self._admin.list_groups(system=bool(arguments.get("system"))), self._traffic.rates()
         rows = [
@@ -52,7 +52,7 @@ class GroupPages:
             members = await self._members(row["name"])
             row |= {"members": len(members.members), "warnings": members.warnings}
 
-        if arguments.get("sort", "").endswith("members"):  # a request for each group, so otherwise only for the page
+        if arguments.get("sort", "").endswith("members"):  # costs a request per group, so only for sorting
             await in_parallel(rows, add_members)
         page = paged(rows, arguments, "-lag", _SORT_KEYS)
         await in_parallel([row for row in page["rows"] if "members" not in row], add_members)
@@ -62,7 +62,7 @@ class GroupPages:
     async def _members(self, group: str) -> Members:
         with optional(group):
             return await self._admin.group_members(group)
-        return _NOBODY
+        return _NO_MEMBERS
 
     async def _producers(self) -> list[Row]:
         with optional("producers"):
@@ -79,7 +79,7 @@ class GroupPages:
 
         async def describe(member: Member) -> Row:
             row: Row = {"id": member.client_id, "address": member.address, "language": member.language}
-            with suppress(TrimqError), trio.move_on_after(MEMBER_S):  # not every client reports on itself
+            with suppress(TrimqError), trio.move_on_after(MEMBER_S):  # not every client provides running info
                 report = await admin.running_info(name, member.client_id)
                 if report.pops:
                     return row
@@ -132,11 +132,11 @@ class GroupPages:
         return {"queues": len(offsets)}
 
     async def enable(self, arguments: Arguments) -> None:
-        """Pause a group, or resume it."""
+        """Pause or resume a consumer group."""
         await self._admin.update_group(needed(arguments, "group"), enabled=arguments.get("on") == "yes", create=False)
 
     async def create_group(self, arguments: Arguments) -> Row:
-        """Create a group, or change `retries` of an existing one."""
+        """Create a consumer group, or change the `retries` of an existing one."""
         name = needed(arguments, "name")
         await self._admin.update_group(name, max_retries=integer(arguments, "retries", -1, 1_000, default=16))
         return {"name": name}
@@ -171,5 +171,5 @@ def _summary(lag: Lag, rates: Row) -> Row:
 
 
 def _position(text: str) -> datetime | Start:
-    """`first`, `last`, or milliseconds since 1970."""
+    """Parse `first`, `last`, or milliseconds since the Unix epoch."""
     return Start.FIRST if text == "first" else Start.LAST if text == "last" else time(text)

@@ -1,7 +1,7 @@
 """Rates and lag over the last 24 hours, in bounded memory.
 
-Each tier keeps `POINTS` points at its own resolution. A series exists in a tier only while it has a value other than
-zero there, so idle topics cost nothing.
+Each tier keeps `POINTS` points at its own resolution. A tier drops a series once all its values are zero, so idle
+topics cost nothing.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ __all__ = ["SERIES_MAX", "History", "Key", "Point", "Sample"]
 
 POINTS = 102
 STEPS_S = (10.0, 40.0, 240.0, 960.0)
-"""They cover 15 minutes, 1 hour, 6 hours and 24 hours."""
+"""The resolution of each tier. The tiers cover 15 minutes, 1 hour, 6 hours and 24 hours."""
 SLACK_S = 1.0
-"""Samples are not evenly spaced: one that is this much early still ends an interval."""
+"""Samples are unevenly spaced, so one that is up to this early still ends an interval."""
 SERIES_MAX = 10_000
 GAP_S = 100.0
-"""A longer time without a sample is drawn as a gap."""
+"""A longer period without samples is drawn as a gap."""
 
 Key = tuple[str, str]
-"""`cluster`, `topic` or `group`, and a name."""
+"""The kind of a series (`cluster`, `topic` or `group`) and its name."""
 
 
 class Sample(NamedTuple):
@@ -35,7 +35,7 @@ class Sample(NamedTuple):
 
 
 class Point(NamedTuple):
-    """The mean rates of the interval that ends `at`, and the lag at its end."""
+    """The mean rates of the interval that ends at time `at`, and the lag at its end."""
 
     at: float
     produced: float
@@ -51,9 +51,9 @@ class _Tier:
         self.step_s = step_s
         self.intervals: deque[tuple[float, float]] = deque(maxlen=POINTS)
         self.series: dict[Key, array[float]] = {}
-        """Three numbers for each of the last intervals; a short series was zero before."""
+        """Produced rate, consumed rate and lag for each recent interval. Leading zeros are omitted."""
         self.counts: dict[Key, tuple[int, int]] = {}
-        """Produced and consumed since `_start`."""
+        """Messages produced and consumed since `_start`."""
         self._start = start
 
     def record(self, now: float, samples: Mapping[Key, Sample]) -> None:
@@ -85,7 +85,7 @@ class _Tier:
 
 
 class History:
-    """Times are seconds on any one clock; `start` is when the first sample's interval began."""
+    """All series, at every resolution. Times are seconds on any one clock, and the first interval begins at `start`."""
 
     def __init__(self, start: float) -> None:
         self.start = start
@@ -93,7 +93,7 @@ class History:
         self._dropped: set[Key] = set()
 
     def record(self, now: float, samples: Mapping[Key, Sample]) -> None:
-        """Series that are not in `samples` are zero. Beyond `SERIES_MAX`, new ones are not recorded."""
+        """Record samples. A missing series counts as zero, and new series beyond `SERIES_MAX` are dropped."""
         coarsest = self._tiers[-1]
         known = coarsest.series.keys() | coarsest.counts.keys()
         new = [key for key, sample in samples.items() if key not in known and any(sample)]
@@ -103,7 +103,10 @@ class History:
             tier.record(now, kept)
 
     def points(self, key: Key, now: float, seconds: float) -> list[Point | None] | None:
-        """The last `seconds`, oldest first, with None for a gap. None if there was no capacity for the series."""
+        """Return the points of the last `seconds`, oldest first, with None for a gap.
+
+        Returns None if the series was dropped for lack of capacity.
+        """
         if key in self._dropped:
             return None
         needed = min(seconds, now - self.start)

@@ -1,4 +1,4 @@
-"""Logins. The brokers check a secret; the console keeps one client for each account that has logged in."""
+"""Authentication. The brokers verify the secret, and the console keeps one client per logged-in account."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from trimq.errors import Denied, TrimqError
 __all__ = ["Logins"]
 
 STRAGGLER_S: Final = 1.0
-"""A frozen replica delays a login by this much."""
+"""Time to wait for more replicas after the latest response. A frozen replica delays a login by this much."""
 ACCOUNTS_MAX: Final = 64
 TOKENS_MAX: Final = 1024
-"""Beyond this many logins, the oldest expires."""
+"""Maximum number of login tokens. Beyond it, the oldest expires."""
 
 
 class Logins:
-    """Call `start` first. Clients run in `nursery`."""
+    """The login tokens and the client of each account. Call `start` first. Clients run in `nursery`."""
 
     anonymous: Dashboard
-    """For a cluster without accounts."""
+    """The dashboard for a cluster without accounts."""
 
     def __init__(self, namesrv: str, nursery: trio.Nursery) -> None:
         self.tokens: dict[str, Dashboard] = {}
@@ -53,25 +53,25 @@ class Logins:
                 task_status.started(Dashboard(client, self._drills, nursery))
 
     async def guards(self) -> list[str]:
-        """The addresses of the replicas that require a login. Only they can check a secret."""
+        """Return the addresses of the replicas that require a login. Only these can verify a secret."""
         admin = self.anonymous.admin
         try:
             accepted = await _probe(admin, [each.address for each in await admin.replicas()])
         except TrimqError:
-            return []  # an unreachable cluster serves nobody anyway
+            return []  # an unreachable cluster exposes nothing anyway
         return [address for address, accepts in accepted.items() if not accepts]
 
     async def log_in(self, user: str, secret: str) -> str:
-        """A token for this account. Raises `TrimqError`."""
-        async with self._lock:  # one guess at a time
+        """Verify the credentials and return a new token. Raise `TrimqError` on failure."""
+        async with self._lock:  # serialized, to slow down guessing
             if not (guards := await self.guards()):
                 raise Denied("the cluster has no accounts, or does not respond", advice="")
             dashboard = self._accounts.get((user, secret))
             if dashboard is None:
                 if not user or not secret:
-                    raise Denied("a user and a secret are needed")
+                    raise Denied("both a user and a secret are required")
                 if len(self._accounts) >= ACCOUNTS_MAX:
-                    raise Denied(f"{ACCOUNTS_MAX} accounts are logged in: restart the console")
+                    raise Denied(f"the limit of {ACCOUNTS_MAX} logged-in accounts is reached: restart the console")
                 scope = trio.CancelScope()
                 dashboard = await self._nursery.start(self._open, user, secret, scope)
                 try:
@@ -90,7 +90,7 @@ class Logins:
 
 
 async def _probe(admin: Admin, addresses: Sequence[str]) -> dict[str, bool]:
-    """Whether each replica that responds accepts this client. It needs no leader: people log in during outages."""
+    """Return whether each responding replica accepts this client. Needs no leader, so logins work during outages."""
     accepted: dict[str, bool] = {}
     scope = trio.CancelScope()
 
@@ -105,7 +105,7 @@ async def _probe(admin: Admin, addresses: Sequence[str]) -> dict[str, bool]:
 
 
 async def _verify(admin: Admin, guards: Sequence[str]) -> None:
-    """Raises `Denied`, after a second, unless one of the guards accepts this client."""
+    """Raise `Denied`, after a one-second delay, unless a replica in `guards` accepts this client."""
     if not any((await _probe(admin, guards)).values()):
         await trio.sleep(1)
         raise Denied("wrong user or secret", advice="")

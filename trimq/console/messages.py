@@ -8,12 +8,12 @@ from datetime import timedelta
 
 from trimq.admin.session import in_parallel, note_gap, optional
 from trimq.client.client import Client
-from trimq.client.model import Message, Received
-from trimq.console.arguments import Arguments, Row, integer, matching, needed, queue_of, queue_text, time
+from trimq.client.model import Message, Queue, Received
+from trimq.console.arguments import LOGICAL_LABEL, Arguments, Row, integer, matching, needed, queue_of, queue_text, time
 from trimq.console.bodies import IN_LIST, IN_PAGE, shown_body
 from trimq.console.traffic import Traffic
 from trimq.errors import BadRequest, NoRoute, TrimqError
-from trimq.message.names import DLQ_PREFIX, check_topic, is_derived
+from trimq.message.names import DLQ_PREFIX, LOGICAL_GROUP, check_topic, is_derived
 from trimq.message.properties import DLQ_ERROR_TYPE, DLQ_REASON, FIRST_FAILURE
 from trimq.message.retry import REASON_MAX
 
@@ -22,7 +22,7 @@ __all__ = ["MESSAGES_MAX", "MessagePages"]
 MESSAGES_MAX = 50
 NAMES_MAX = 100
 SEARCHED_TOPICS_MAX = 1_000
-"""A unique id without a topic takes a request for each topic that has messages."""
+"""Searching for a unique id without a topic costs one request per non-empty topic."""
 _ID = re.compile("[0-9A-Fa-f]{32,40}")
 
 
@@ -33,9 +33,12 @@ class MessagePages:
         self._traffic = traffic
 
     async def messages(self, arguments: Arguments) -> Row:
-        """A page of a topic: the newest first, or with `from` or `order=oldest` the oldest; or those with a `key`."""
+        """Return one page of a topic's messages, or its messages with a `key`.
+
+        The newest come first, unless `from` or `order=oldest` is given.
+        """
         topic, word = needed(arguments, "topic"), arguments.get("q", "").encode()
-        queue = queue_of(topic, arguments["queue"]) if arguments.get("queue") else None
+        queue = await self._queue(topic, arguments["queue"]) if arguments.get("queue") else None
         start = arguments.get("from") or ("1" if arguments.get("order") == "oldest" else "")
         since = time(start) if start else None
         if key := arguments.get("key", "").strip():
@@ -49,7 +52,7 @@ class MessagePages:
         return {"rows": rows, "looked": page.scanned, "next": page.cursor, "pin": page.newest_cursor}
 
     async def message(self, arguments: Arguments) -> Row:
-        """One message by its queue and offset or by its id, with its consumers and its trace."""
+        """Return one message, found by queue and offset or by id, with its consumers and its trace."""
         message = await self._find(arguments)
         tracks: list[Row] = []
         steps: list[Row] = []
@@ -74,10 +77,17 @@ class MessagePages:
             "steps": steps,
         }
 
+    async def _queue(self, topic: str, text: str) -> Queue:
+        """Parse a queue's label. This needs the route, because a real replica group may be named "logical"."""
+        queue = queue_of(topic, text)
+        if queue.group == LOGICAL_LABEL and (await self._client.instance.routes.route(topic)).owners:
+            return Queue(topic, LOGICAL_GROUP, queue.id)
+        return queue
+
     async def _find(self, arguments: Arguments) -> Received:
         topic = arguments.get("topic", "")
         if arguments.get("offset"):
-            queue = queue_of(topic, needed(arguments, "queue"))
+            queue = await self._queue(topic, needed(arguments, "queue"))
             return await self._admin.message_at(queue, integer(arguments, "offset", 0, 1 << 62))
         id = needed(arguments, "id").strip()
         found = await self._admin.message(id, topic) or (None if topic else await self._in_any_topic(id))
@@ -102,7 +112,7 @@ class MessagePages:
         return found
 
     async def search(self, arguments: Arguments) -> Row:
-        """The topics and consumer groups whose names contain `q`, and the message with this id."""
+        """Return the topics and consumer groups whose names contain `q`, and the message whose id is `q`."""
         word, matches = needed(arguments, "q").strip(), matching(arguments)
         topics = [each for each in await self._admin.list_topics(system=True) if not is_derived(each.name)]
         message = None
@@ -130,7 +140,7 @@ class MessagePages:
         return {"topic": message.topic, "queue": queue_text(receipt.queue), "offset": receipt.offset, "id": message.id}
 
     async def consume(self, arguments: Arguments) -> Row:
-        """Have one member of a group (`client`, or any) process a message again, now."""
+        """Make one member of a consumer group (`client`, or any) process a message again immediately."""
         message, group = await self._find(arguments), needed(arguments, "group")
         if not (client := arguments.get("client")):
             if not (members := (await self._admin.group_members(group)).members):
@@ -177,6 +187,6 @@ def _properties(text: str) -> dict[str, str]:
     for line in filter(None, map(str.strip, text.splitlines())):
         name, equals, value = line.partition("=")
         if not equals or not name:
-            raise BadRequest(f"{line!r} is not a property", advice="write one NAME=VALUE per line")
+            raise BadRequest(f"{line!r} is not a valid property", advice="write one NAME=VALUE per line")
         found[name.strip()] = value
     return found

@@ -1,8 +1,8 @@
 """Polls every replica for its role, once for all browsers.
 
 Each replica has its own task, so one that hangs delays no other. A broken connection makes all tasks poll at once, and
-then rapidly until there is a leader. Apache's brokers report no status: their role follows from their id, and their
-timelines stay empty.
+then rapidly until there is a leader. Apache's brokers report no status, so their role is derived from their broker id
+and their timelines stay empty.
 """
 
 from __future__ import annotations
@@ -24,56 +24,56 @@ from trimq.wire.body.group import GroupStatus, ReplicaStatus
 __all__ = ["Sampler"]
 
 QUICK_S = 0.5
-"""Between two polls of a replica while a browser shows the timelines."""
+"""Poll interval while a browser shows the timelines."""
 SOON_S = 0.03
-"""During an election, and the least at any time."""
+"""Poll interval during an election, and the minimum at any time."""
 ELECTION_S = 3.0
-"""A group without a leader in which nothing changed for so long is not electing: it lacks a majority."""
+"""A replica group that is leaderless and unchanged for this long is assumed to lack a majority, not to be electing."""
 CALM_S = 3.0
 IDLE_S = 10.0
-"""Between two polls while another page is open, and while none is."""
+"""Poll intervals while another page is open, and while none is."""
 RATES_S = 2.5
 FIGURES_S = 30.0
-"""Of the disk, and all that Apache's brokers tell: a broker reads its log for them."""
+"""Poll interval of a trimq broker's statistics, such as disk usage, which cost the broker a read of its log."""
 RESPONSE_TIMEOUT_S = 1.5
 TIMELINE_S = 60.0
 PAST_S = 600.0
-"""Elections of this long ago are still shown."""
+"""Maximum age of an election that is still shown."""
 
 
 @dataclass(slots=True)
 class SampledReplica:
-    """One address of a replica group, as far as it was heard."""
+    """The last known state of one replica."""
 
     group: str
     address: str
     timeline: Timeline = field(default_factory=Timeline)
     is_trimq: bool = True
     alive: bool = False
-    """It answered when it was asked last."""
+    """Whether it responded to the last poll."""
     declared: GroupStatus | None = None
     status: ReplicaStatus | None = None
-    """What it said of itself; None: it does not answer, or is not ours."""
-    trouble: str = ""
+    """The status that it reported. None if it did not respond or is not a trimq broker."""
+    error: str = ""
     figures: Mapping[str, str] = field(default_factory=dict)
     counted: tuple[float, int, int] | None = None
     rates: tuple[float, float] = (0.0, 0.0)
 
     @property
-    def gist(self) -> tuple[object, ...]:
-        """Browsers are told at once when this changes."""
+    def summary(self) -> tuple[object, ...]:
+        """The part of the state whose changes are pushed to browsers immediately."""
         status = self.status
         return (self.alive, *((status.role, status.ready, status.term) if status is not None else ()))
 
-    def count(self, now: float, came: int, went: int) -> None:
-        """Messages that it took and gave so far: at most every `RATES_S` they become rates."""
+    def count(self, now: float, written: int, read: int) -> None:
+        """Update the rates from the total messages written and read, at most once per `RATES_S`."""
         if self.counted is not None:
-            then, came_before, went_before = self.counted
+            then, written_before, read_before = self.counted
             span = now - then
             if span < RATES_S:
                 return
-            self.rates = (max(0, came - came_before) / span, max(0, went - went_before) / span)
-        self.counted = (now, came, went)
+            self.rates = (max(0, written - written_before) / span, max(0, read - read_before) / span)
+        self.counted = (now, written, read)
 
     @property
     def leads(self) -> bool:
@@ -81,13 +81,13 @@ class SampledReplica:
 
 
 class Sampler:
-    """One cluster. `run` asks for as long as it runs; `snapshot` tells what is known now."""
+    """Polls the replicas of one cluster while `run` is running. `snapshot` returns the latest state."""
 
     def __init__(self, client: Client) -> None:
         self.looks: Callable[[], str] = lambda: ""
-        """What is looked at: `cluster`, anything else, or nothing."""
+        """Returns "cluster" while a browser shows the timelines, "else" for any other page, and "" for none."""
         self.news = News()
-        """Tells when a replica's role or presence has changed."""
+        """Notified when a replica's role or reachability changes."""
         self._admin = client.admin
         self._error = ""
         self._groups: dict[str, ClusterGroup] = {}
@@ -97,7 +97,7 @@ class Sampler:
         client.instance.remoting.on_channel_closed(self._lost)
 
     def hurry(self) -> None:
-        """Ask now."""
+        """Poll all replicas now."""
         self._hurried.notify()
 
     def _lost(self, address: str, _reason: str) -> None:
@@ -115,13 +115,13 @@ class Sampler:
         return lately and _leader([each for each in self._replicas.values() if each.group == group]) is None
 
     async def run(self) -> None:
-        """Ask until cancelled."""
+        """Discover and poll the replicas until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 hurried = self._hurried.next
                 known = await self._find()
                 for address in [each for each in self._replicas if each not in known]:
-                    del self._replicas[address]  # its task ends with it
+                    del self._replicas[address]  # this also ends its task
                 for address, name in known.items():
                     if address not in self._replicas:
                         self._replicas[address] = SampledReplica(name, address)
@@ -129,14 +129,14 @@ class Sampler:
                 await self._rest(hurried)
 
     async def _find(self) -> dict[str, str]:
-        """Address to replica group: those that name servers know, and those that the others know."""
+        """Map each replica's address to its replica group, as reported by the name servers and by other replicas."""
         try:
             with trio.fail_after(2 * RESPONSE_TIMEOUT_S):
                 cluster = await self._admin.cluster()
             self._groups = {group.name: group for group in (*cluster.missing, *cluster.groups)} or self._groups
             self._error = ""
         except (TrimqError, trio.TooSlowError) as error:
-            self._error = str(error) or "the name servers do not answer"
+            self._error = str(error) or "no name server responds"
         known = {address: group.name for group in self._groups.values() for address in group.addresses.values()}
         for replica in self._replicas.values():
             if replica.declared is not None and replica.group in self._groups:
@@ -147,13 +147,13 @@ class Sampler:
         figures_at = float("-inf")
         async with trio.open_nursery() as nursery:
             while self._replicas.get(replica.address) is replica:
-                before, hurried = replica.gist, self._hurried.next
+                before, hurried = replica.summary, self._hurried.next
                 await self._poll(replica)
                 now = trio.current_time()
-                if replica.gist != before:
+                if replica.summary != before:
                     self._changed_at = figures_at = now  # it may have restarted
                     self.news.notify()
-                    self.hurry()  # what changed at one has changed at the others
+                    self.hurry()  # the other replicas have probably changed too
                 if now >= figures_at and replica.alive and not nursery.child_tasks:
                     figures_at = now + (FIGURES_S if replica.is_trimq else RATES_S)
                     nursery.start_soon(self._read_figures, replica)
@@ -166,28 +166,28 @@ class Sampler:
         try:
             with trio.fail_after(RESPONSE_TIMEOUT_S):
                 declared, status = await self._admin.replica_status(replica.address)
-        except BrokerError as error:  # Apache's do not know the question
+        except BrokerError as error:  # Apache's brokers do not support this request
             replica.is_trimq = not is_unsupported(error)
-            replica.alive, replica.status, replica.trouble = True, None, error.remark if replica.is_trimq else ""
+            replica.alive, replica.status, replica.error = True, None, error.remark if replica.is_trimq else ""
         except (TrimqError, trio.TooSlowError) as error:
             replica.alive, replica.status = False, None
-            replica.trouble = str(error) or f"no answer within {RESPONSE_TIMEOUT_S:g} s"
+            replica.error = str(error) or f"no response within {RESPONSE_TIMEOUT_S:g} s"
             replica.timeline.missed(trio.current_time())
             replica.counted, replica.rates = None, (0.0, 0.0)
         else:
-            replica.declared, replica.status, replica.alive, replica.trouble = declared, status, True, ""
+            replica.declared, replica.status, replica.alive, replica.error = declared, status, True, ""
             replica.timeline.reported(trio.current_time(), declared.answeredBy, status)
             replica.count(trio.current_time(), status.took, status.gave)
 
     async def _read_figures(self, replica: SampledReplica) -> None:
-        with suppress(TrimqError), trio.move_on_after(FIGURES_S):  # Apache's brokers take seconds for it
+        with suppress(TrimqError), trio.move_on_after(FIGURES_S):  # Apache's brokers can take seconds
             replica.figures = figures = await self._admin.replica_stats(replica.address)
             if not replica.is_trimq:
-                came, went = _number(figures, "msgPutTotalTodayNow"), _number(figures, "msgGetTotalTodayNow")
-                replica.count(trio.current_time(), came, went)
+                written, read = _number(figures, "msgPutTotalTodayNow"), _number(figures, "msgGetTotalTodayNow")
+                replica.count(trio.current_time(), written, read)
 
     def snapshot(self) -> dict[str, object]:
-        """The cluster now. Ages are milliseconds."""
+        """Return the current state of the cluster. Ages are in milliseconds."""
         now = trio.current_time()
         groups = [self._group(group, now) for _, group in sorted(self._groups.items())]
         _name_nodes([replica for group in groups for replica in group["replicas"]])
@@ -212,7 +212,7 @@ class Sampler:
             "strategy": newest.strategy if newest is not None else "",
             "term": newest.term if newest is not None else 0,
             "leader": leader.timeline.node if leader is not None else None,
-            "leaderless": _ms(now - _led(timelines, now)) if is_trimq and leader is None else None,
+            "leaderless": _ms(now - _last_led(timelines, now)) if is_trimq and leader is None else None,
             "replicas": sorted(
                 (
                     {
@@ -235,15 +235,15 @@ class Sampler:
 
 
 def _leader(replicas: list[SampledReplica]) -> SampledReplica | None:
-    """Who leads in the newest term: a frozen leader's last word is that it leads."""
+    """Return the leader of the highest term, or None. A frozen former leader's last status still says "leader"."""
     terms = [(each.status.term, each) for each in replicas if each.status is not None]
     newest = max((term for term, _ in terms), default=0)
     return next((each for term, each in terms if each.leads and term == newest), None)
 
 
 def _replica(replica: SampledReplica, end: int | None, now: float) -> dict[str, object]:
-    """`end`: where the leader's log ends."""
-    status, heard, figures = replica.status, replica.timeline.heard, replica.figures
+    """Describe one replica. `end` is the end position of the leader's log."""
+    status, responded_at, figures = replica.status, replica.timeline.responded_at, replica.figures
     build = (status.version if status else "") or figures.get("trimqVersion") or figures.get("brokerVersionDesc", "")
     version, _, commit = build.partition("+")
     return {
@@ -254,8 +254,8 @@ def _replica(replica: SampledReplica, end: int | None, now: float) -> dict[str, 
         "learner": status is not None and status.learner,
         "term": status.term if status is not None else None,
         "behind": max(0, end - status.lastPosition) if status is not None and end is not None else None,
-        "detail": status.detail if status is not None else replica.trouble,
-        "gone": None if replica.alive or heard < 0 else _ms(now - heard),
+        "detail": status.detail if status is not None else replica.error,
+        "gone": None if replica.alive or responded_at < 0 else _ms(now - responded_at),
         "disk": _ratio(replica.figures.get("commitLogDiskRatio", "")) if replica.alive else None,
         "in": replica.rates[0],
         "out": replica.rates[1],
@@ -282,8 +282,8 @@ def _others(timeline: Timeline, timelines: list[Timeline]) -> list[Timeline]:
     return [each for each in timelines if each is not timeline]
 
 
-def _led(timelines: list[Timeline], now: float) -> float:
-    """When somebody led last; else when the first replica was heard of."""
+def _last_led(timelines: list[Timeline], now: float) -> float:
+    """Return the last time at which any replica was leader, or else the start of the earliest timeline."""
     led = [
         span.end for timeline in timelines for span in spans(timeline, (), now - PAST_S, now) if span.kind == "leads"
     ]
@@ -291,7 +291,7 @@ def _led(timelines: list[Timeline], now: float) -> float:
 
 
 def _election(pause: Pause, timelines: list[Timeline], now: float) -> dict[str, object]:
-    """A change of leader with what came right before and after; milliseconds from when the last leader was heard."""
+    """Describe a leader change and the time around it, in milliseconds since the old leader's last contact."""
     margin = max(0.02, 0.3 * (pause.end - pause.start))
     start, end = pause.start - margin, min(now, pause.end + margin)
 

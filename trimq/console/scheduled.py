@@ -1,4 +1,4 @@
-"""The page and actions for messages that are not delivered yet: delayed ones, cron schedules, open transactions."""
+"""The page and actions for pending messages: delayed messages, cron schedules and open transactions."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class ScheduledPages:
         self._admin = admin
 
     async def waiting(self, arguments: Arguments) -> Row:
-        """The list of one `kind`, for a `topic` or for all; `unable` says why the brokers do not provide it."""
+        """List the items of one `kind`, for one `topic` or all. On failure, the key `unable` has the reason."""
         kind, topic = arguments.get("kind", "delayed"), arguments.get("topic") or None
         read = {"schedules": self._schedules, "transactions": self._transactions}.get(kind, self._delayed)
         try:
@@ -60,4 +60,4 @@ class ScheduledPages:
     async def delete_schedule(self, arguments: Arguments) -> None:
         topic, name = needed(arguments, "topic"), needed(arguments, "name")
         if not await self._admin.cancel_schedule(topic, name):
-            raise BadRequest(f"{topic} has no schedule {name}", advice="")
+            raise BadRequest(f"topic {topic} has no schedule {name}", advice="")

@@ -1,10 +1,10 @@
-"""The console's port: static files over HTTP, and everything else over one WebSocket (`browser.py`).
+"""The console's server: static files over HTTP, and everything else over one WebSocket (`browser.py`).
 
-So there is one interface to guard:
+The WebSocket is therefore the only interface that needs access control:
 
-- The page must come from this address, or from an origin that was named (`origin_allowed`). Others fail the handshake.
-- If the cluster has accounts, a browser logs in with one, and the brokers decide what it may do. Otherwise only this
-  machine is served, since brokers let it do everything.
+- The handshake fails unless the page's origin is this address or is explicitly allowed (`origin_allowed`).
+- If the cluster has accounts, the browser logs in with one, and the brokers authorize its requests. Otherwise only
+  local browsers are accepted, because the brokers give the console full access.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ log = logging.getLogger(__name__)
 
 HEAD_MAX_BYTES: Final = 16 << 10
 HEAD_S: Final = 15.0
-"""A connection that asks for nothing is closed after so long."""
+"""Timeout for receiving a request's headers. It also closes idle connections."""
 MESSAGE_MAX_BYTES: Final = 256 << 10
-"""What a browser says at once: the body of a message to send, at most."""
+"""Maximum size of a WebSocket message from a browser. This limits the bodies that the console can send."""
 CONNECTIONS_MAX: Final = 256
 LIVE: Final = "/live"
 
@@ -80,7 +80,7 @@ def _read_files() -> dict[str, _File]:
 
 
 class _Replayed(trio.abc.Stream):
-    """A stream that gives back first what was read of it."""
+    """A stream that first replays the bytes already read from it."""
 
     def __init__(self, stream: trio.abc.Stream, head: bytes) -> None:
         self._stream = stream
@@ -112,8 +112,11 @@ async def serve_console(
     origins: Sequence[str] = (),
     task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Serve until cancelled; `started(bound port)`. `origins`: pages of other addresses that may connect, as
-    `https://console.example`. Raises `OSError` when the address cannot be bound."""
+    """Serve the console until cancelled. Passes the bound port to `task_status.started`.
+
+    `origins` lists additional origins that may connect, such as `https://console.example`. Raises `OSError` if the
+    address cannot be bound.
+    """
     listeners = await trio.open_tcp_listeners(port, host=bind)
     async with trio.open_nursery() as nursery:
         logins = Logins(namesrv, nursery)
@@ -132,7 +135,7 @@ class _Console:
         self._connections = 0
 
     async def accept(self, stream: trio.SocketStream) -> None:
-        """One connection; never raises for what its browser did."""
+        """Serve one connection. Never raises because of the client's behaviour."""
         if self._connections >= CONNECTIONS_MAX:
             await trio.aclose_forcefully(stream)
             return
@@ -160,19 +163,19 @@ class _Console:
             headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in event.headers}
             path = event.target.decode("latin-1").partition("?")[0]
             if headers.get("upgrade", "").lower() == "websocket":
-                reason = "nothing is here" if path != LIVE else self._refusal(headers)
+                reason = "not found" if path != LIVE else self._refusal(headers)
                 if reason:
                     log.warning("console handshake refused", extra={"reason": reason})
                     await self._respond(stream, http, 403, "text/plain; charset=utf-8", reason.encode())
                     return
-                await self._talk(stream, head, headers)
+                await self._serve_websocket(stream, head, headers)
                 return
             if event.method != b"GET" or not isinstance(http.next_event(), h11.EndOfMessage):
                 await self._respond(stream, http, 405, "text/plain", b"", [("Allow", "GET")])
                 return
             file = self._files.get(path)
             if file is None:
-                await self._respond(stream, http, 404, "text/plain", b"nothing is here: the console is at /")
+                await self._respond(stream, http, 404, "text/plain", b"not found: the console is at /")
             elif headers.get("if-none-match") == file.tag:
                 await self._respond(stream, http, 304, file.kind, b"", [("ETag", file.tag)])
             else:
@@ -200,19 +203,19 @@ class _Console:
         await stream.send_all(b"".join(part for part in parts if part))
 
     def _refusal(self, headers: Mapping[str, str]) -> str:
-        """Why this handshake is not taken; "" when it is."""
+        """Return the reason to reject this handshake, or "" to accept it."""
         origin, host = headers.get("origin"), headers.get("host", "")
         if not origin_allowed(origin, host, self._origins):
-            return f"the origin {origin} is not allowed here: name it with --origin"
+            return f"the origin {origin} is not allowed: add it with --origin"
         plain = not (origin or "").startswith("https://") and not _is_loopback(_host(host))
         if plain and os.environ.get("TRIMQ_CA"):
-            return "the cluster uses TLS, so logins from other machines need it too: put a proxy with TLS in front"
+            return "the cluster uses TLS, so remote logins require it too: put a TLS proxy in front of the console"
         return ""
 
-    async def _talk(self, stream: trio.SocketStream, head: bytes, headers: Mapping[str, str]) -> None:
+    async def _serve_websocket(self, stream: trio.SocketStream, head: bytes, headers: Mapping[str, str]) -> None:
         peer = stream.socket.getpeername()[0]
         own = _is_loopback(peer) and _is_loopback(_host(headers.get("host", "")))
-        own = own and headers.get("origin", "") not in self._origins  # a proxy's browsers come from elsewhere
+        own = own and headers.get("origin", "") not in self._origins  # browsers behind a proxy are remote
         async with trio.open_nursery() as nursery:
             with trio.move_on_after(HEAD_S) as opening:
                 request = await wrap_server_stream(nursery, _Replayed(stream, head), max_message_size=MESSAGE_MAX_BYTES)
@@ -232,14 +235,14 @@ class _Console:
                 browser.push("hello", msgspec.json.encode({"hello": hello}))
                 with suppress(ConnectionClosed):
                     await browser.serve()
-            # The library's reader waits for the other side to close after the closing handshake: some never do.
+            # After the closing handshake, the library waits for the peer to close the socket. Some peers never do.
             with trio.move_on_after(1):
                 await socket.aclose()
             nursery.cancel_scope.cancel()
 
 
 def _host(host: str) -> str:
-    """Without its port."""
+    """Strip the port from a Host header."""
     if host.startswith("["):
         return host[1:].partition("]")[0]
     return host.partition(":")[0]

@@ -1,7 +1,8 @@
-"""A replica's recent roles as a timeline, and the pauses between two leaders.
+"""The timeline of a replica's recent roles, and the pauses between leaders.
 
-Each replica reports its last role changes with their ages, so no clocks have to agree, and polling twice a second still
-shows an election of 40 ms. What a replica reported before it died is kept. Times are seconds on the console's clock.
+Each replica reports its recent role changes with their ages. So clocks need not be synchronized, and polling twice per
+second still shows a 40 ms election. A replica's history is kept after it dies. Times are seconds on the console's
+clock.
 """
 
 from __future__ import annotations
@@ -15,15 +16,15 @@ __all__ = ["Pause", "RoleSample", "Timeline", "TimelineSpan", "spans"]
 
 KEPT_S = 600.0
 LATE_S = 2.0
-"""An answer that was slow tells the same changes as if they had been up to so much later."""
+"""A slow response makes the same role changes appear up to this much later."""
 DRIFT_S = 0.001
-"""Two clocks run apart by less between two answers."""
+"""Maximum clock drift between two responses."""
 GONE = "gone"
 
 
 @dataclass(frozen=True, slots=True)
 class RoleSample:
-    """From `at` on a replica was this."""
+    """The state of a replica from time `at` onwards."""
 
     at: float
     role: str
@@ -31,11 +32,11 @@ class RoleSample:
     leader: str = ""
     ready: bool = False
     silent: float = 0.0
-    """Seconds for which the last leader had been silent by then."""
+    """Seconds since the last message from the previous leader, at that time."""
 
     @property
     def kind(self) -> str:
-        """leads, elected (but not ready), asks (for votes), follows, waits (knows no leader), gone."""
+        """One of: leads, elected (leader, but not ready), asks (candidate), follows, waits (no leader), gone (down)."""
         if self.role == "leader":
             return "leads" if self.ready else "elected"
         if self.role == "candidate":
@@ -47,7 +48,7 @@ class RoleSample:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Between two leaders: nothing was acknowledged."""
+    """The gap between two leaders, in which no write was acknowledged."""
 
     start: float
     end: float
@@ -57,7 +58,7 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class TimelineSpan:
-    """A stretch of a timeline."""
+    """A period of a timeline with one kind and term."""
 
     start: float
     end: float
@@ -67,44 +68,45 @@ class TimelineSpan:
 
 @dataclass(slots=True)
 class Timeline:
-    """One replica's changes, oldest first."""
+    """The role changes of one replica, oldest first."""
 
     node: str = ""
     changes: list[RoleSample] = field(default_factory=list)
-    heard: float = float("-inf")
-    """When it answered last."""
+    responded_at: float = float("-inf")
+    """The time of its last response."""
     pid: int = 0
 
     @property
     def gone(self) -> bool:
-        """It did not answer when it was asked last."""
+        """Whether the replica failed to respond to the last poll."""
         return bool(self.changes) and self.changes[-1].role == GONE
 
     def reported(self, now: float, node: str, status: ReplicaStatus) -> None:
-        """The replica answered."""
+        """Merge the role changes from a response into the timeline."""
         new = [
             RoleSample(now - each.ago / 1000, each.role, each.term, each.leader, each.ready, each.silent / 1000)
             for each in status.roles
         ] or [RoleSample(now, status.role, status.term, "?" if status.role == "follower" else "", status.ready)]
-        if self.pid and status.pid != self.pid and not self.gone:  # it ended and came back between two questions
-            self.changes.append(RoleSample(self.heard, GONE))
-        if status.pid == self.pid and self.gone:  # it was only out of reach, or stopped for a while
+        if self.pid and status.pid != self.pid and not self.gone:  # it restarted between two polls
+            self.changes.append(RoleSample(self.responded_at, GONE))
+        if status.pid == self.pid and self.gone:  # it was only unreachable or paused
             new = [*new, replace(new[-1], at=now)] if self.changes[-1].at > new[-1].at else new
             self.changes = [*self.changes, *(each for each in new if each.at > self.changes[-1].at)]
         else:
             first = new[0]
             known = self.changes if status.roles and status.pid == self.pid else []
             same = [each.at for each in known if each.at > first.at - LATE_S and replace(each, at=first.at) == first]
-            if len(same) == 1 and (late := first.at - same[0] - DRIFT_S) > 0:  # the quickest answer told it best
+            # the fastest response is the most accurate
+            if len(same) == 1 and (late := first.at - same[0] - DRIFT_S) > 0:
                 new = [replace(each, at=each.at - late) for each in new]
             self.changes = [each for each in self.changes if each.at < min([first.at - 0.02, *same])] + new
-        self.node, self.pid, self.heard = node, status.pid, now
+        self.node, self.pid, self.responded_at = node, status.pid, now
         self._forget(now)
 
     def missed(self, now: float) -> None:
-        """The replica did not answer."""
+        """Record a poll that got no response."""
         if not self.gone:
-            self.changes.append(RoleSample(max(self.heard, self.changes[-1].at) if self.changes else now, GONE))
+            self.changes.append(RoleSample(max(self.responded_at, self.changes[-1].at) if self.changes else now, GONE))
         self._forget(now)
 
     def _forget(self, now: float) -> None:
@@ -112,7 +114,7 @@ class Timeline:
             del self.changes[0]
 
     def pauses(self) -> Iterator[Pause]:
-        """Those that ended with this replica as the leader."""
+        """Yield the pauses that ended with this replica becoming leader."""
         lost: float | None = None
         for change in self.changes:
             if change.kind == "leads":
@@ -126,7 +128,7 @@ class Timeline:
 
 
 def spans(timeline: Timeline, others: Sequence[Timeline], start: float, now: float) -> list[TimelineSpan]:
-    """The timeline from `start` to `now`. A dead replica's last stretch ends where the others began to miss it."""
+    """Return the spans from `start` to `now`. A dead leader's last span ends when the others noticed its absence."""
     found: list[TimelineSpan] = []
     ends = [*(change.at for change in timeline.changes[1:]), now]
     for at, change in enumerate(timeline.changes):

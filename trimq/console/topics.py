@@ -31,7 +31,7 @@ class TopicPages:
         self._traffic = traffic
 
     async def topics(self, arguments: Arguments) -> Row:
-        """One page of the topics that match `q`, with the totals of all of them."""
+        """Return one page of the topics that match `q`, and totals over all pages."""
         now, matches = await self._traffic.current(), matching(arguments)
         rates = self._traffic.rates()
         rows = [
@@ -85,7 +85,7 @@ class TopicPages:
         }
 
     async def create_topic(self, arguments: Arguments) -> Row:
-        """With `replace`, an existing topic gets these settings."""
+        """Create a topic. With `replace`, update it if it already exists."""
         name = needed(arguments, "name")
         if await self._admin.topic_queues(name):
             if not arguments.get("replace"):
@@ -97,7 +97,7 @@ class TopicPages:
         return {"name": name}
 
     async def update_topic(self, arguments: Arguments) -> Row:
-        """Change what differs, so that replica groups keep their own numbers of queues unless that is edited."""
+        """Apply only the changed settings, so that each replica group keeps its queue count unless that is edited."""
         info, kind = await self._admin.topic_info(needed(arguments, "name")), arguments.get("type", "")
         queues = integer(arguments, "queues", 0, 65_535, default=_queues_each(info))
         await self._admin.update_topic(
@@ -109,7 +109,7 @@ class TopicPages:
         return {"name": info.name}
 
     async def set_retention(self, arguments: Arguments) -> None:
-        """An empty `age` or `size` removes that limit."""
+        """Set a topic's retention. An empty `age` or `size` removes that limit."""
         info = await self._admin.topic_info(needed(arguments, "name"))
         age = arguments.get("age", "").strip() or (info.retention.age and "off")
         size = arguments.get("size", "").strip() or (info.retention.queue_size and "off")

@@ -1,7 +1,7 @@
-"""The message counts, lag and rates of all topics and consumer groups, read once for all pages.
+"""The message counts, lag and rates of all topics and consumer groups, fetched once for all pages.
 
-Every list, total and chart comes from the same `Snapshot`, so they agree. Rates are differences of offsets: a topic's
-end offsets for what is produced, and a group's progress for what is consumed.
+Every list, total and chart comes from the same `Snapshot`, so they are consistent. Rates are computed from offsets: the
+produce rate from a topic's end offsets, and the consume rate from a consumer group's progress.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ __all__ = ["CLUSTER", "Snapshot", "Traffic", "total"]
 
 WATCHED_S = 5.0
 IDLE_S = 30.0
-"""Between two snapshots while a browser is open, and while none is."""
+"""Snapshot intervals while a browser is open, and while none is."""
 FRESH_S = 4.0
 LIST_S = 20.0
-"""The list of topics is large and rarely changes, so it is reused for this long."""
+"""The list of topics is large and rarely changes, so it is cached for this long."""
 RATE_S = 30.0
-"""Current rates are means over this time: consumers commit their offsets only every few seconds."""
+"""Current rates are averaged over this window, because consumers commit offsets only every few seconds."""
 CLUSTER: Key = ("cluster", "")
 
 T = TypeVar("T")
@@ -42,7 +42,7 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class Snapshot:
-    """The cluster's offsets at one time. `gaps` says why parts are missing, by replica group or subject."""
+    """The cluster's offsets at one time. `gaps` has the reasons for missing data, by replica group or subject."""
 
     at: float
     topics: Mapping[str, TopicInfo]
@@ -52,7 +52,7 @@ class Snapshot:
     lag: Counter[Key] = field(default_factory=Counter)
     readers: dict[str, list[str]] = field(default_factory=dict)
     progress: Counter[tuple[str, str]] = field(default_factory=Counter)
-    """By group and topic, the messages that the group is done with."""
+    """The number of messages processed, by (consumer group, topic)."""
 
     def __post_init__(self) -> None:
         for group, lag in self.groups.items():
@@ -73,14 +73,14 @@ class Snapshot:
 
 @dataclass(slots=True)
 class _Interval:
-    """The messages produced by topic and consumed by group and topic, between two complete snapshots."""
+    """Message counts between two complete snapshots: produced by topic, and consumed by (consumer group, topic)."""
 
     seconds: float = 0.0
     produced: Counter[str] = field(default_factory=Counter)
     consumed: Counter[tuple[str, str]] = field(default_factory=Counter)
 
     def rolled_up(self, now: Snapshot) -> tuple[Counter[Key], Counter[Key]]:
-        """The same two by series. A subscription's name is its group and, after a tab, its topic."""
+        """Return the produced and consumed counts by series. A subscription is named by group, tab and topic."""
         produced, consumed = Counter[Key](), Counter[Key]()
         for topic, count in self.produced.items():
             produced["topic", topic] = count
@@ -95,31 +95,31 @@ class _Interval:
 
 
 def _between(before: Snapshot, now: Snapshot) -> _Interval:
-    """Offsets that went back, and new subscriptions, count as nothing."""
+    """Return the counts between two snapshots. Offsets that moved back and new subscriptions count as zero."""
     received = [Counter({name: it.received for name, it in each.totals.items()}) for each in (before, now)]
     consumed = Counter({key: done - before.progress.get(key, done) for key, done in now.progress.items()})
     return _Interval(now.at - before.at, received[1] - received[0], +consumed)
 
 
 def _tenths_per_second(counts: Counter[T], seconds: float) -> Counter[T]:
-    """Rounds so that the parts add up to the rounded whole, as the rows of a table should."""
+    """Convert counts to tenths of a message per second, rounded so that a table's rows add up to its total."""
     bounds = [round(10 * so_far / seconds) for so_far in accumulate(counts.values(), initial=0)]
     return Counter({key: end - start for key, (start, end) in zip(counts, pairwise(bounds), strict=True)})
 
 
 def total(rows: Iterable[Row], name: str) -> float | None:
-    """The sum of a column; None if a value is unknown."""
+    """Return the sum of a column, or None if any value is unknown."""
     values = [row[name] for row in rows]
     return None if None in values else sum(values)
 
 
 class Traffic:
-    """One cluster as one account sees it. `run` keeps the history growing while no page asks."""
+    """The traffic of one cluster, as visible to one account. `run` records the history even when no page is open."""
 
     def __init__(self, admin: Admin) -> None:
         self.watched: Callable[[], bool] = lambda: False
         self.news = News()
-        """Notified when there is a new snapshot, or one is due."""
+        """Notified when a new snapshot is available or due."""
         self._admin = admin
         self._lock = trio.Lock()
         self._last: Snapshot | None = None
@@ -142,23 +142,23 @@ class Traffic:
                 await trio.sleep(WATCHED_S)
 
     def invalidate(self) -> None:
-        """The console has changed something, which the pages should show at once."""
+        """Discard the cached snapshot, so that pages show the console's own changes immediately."""
         self._changes += 1
         self._fresh_until = self._listed_until = float("-inf")
         self.news.notify()
 
     def offsets_moved(self, group: str, topic: str) -> None:
-        """Do not count a reset as consumption."""
+        """Exclude an offset reset from the consume rate."""
         if self._baseline is not None:
             self._baseline.progress.pop((group, topic), None)
 
     async def current(self) -> Snapshot:
-        """A recent snapshot. Its gaps become gaps of the caller's `partial_results`. Raises `TrimqError`."""
+        """Return a recent snapshot, and report its gaps to the caller's `partial_results`. May raise `TrimqError`."""
         async with self._lock:
             if self._last is None or trio.current_time() >= self._fresh_until:
                 began, changes = trio.current_time(), self._changes
                 self._last = await self._read()
-                if changes == self._changes:  # a large cluster is read less often
+                if changes == self._changes:  # a large cluster is polled less often
                     self._fresh_until = began + min(IDLE_S / 2, max(FRESH_S, 10 * (self._last.at - began)))
                 else:
                     self._listed_until = float("-inf")
@@ -187,7 +187,7 @@ class Traffic:
         return Snapshot(trio.current_time(), topics, totals, groups, gaps)
 
     async def _totals(self) -> dict[str, TopicTotal]:
-        """An account without the right to monitor the cluster still gets the counts of its own topics."""
+        """Return the message counts by topic. An account that may not monitor the cluster gets only its own topics."""
 
         async def of(name: str) -> TopicTotal:
             queues = await self._admin.topic_queues(name)
@@ -215,7 +215,7 @@ class Traffic:
         self._history.record(now.at, samples)
 
     def rates(self) -> Callable[[Key], Row]:
-        """A function from a key to its current `produced` and `consumed` per second; None while they are unknown."""
+        """Return a function from a key to its current `produced` and `consumed` rates, which are None while unknown."""
         window = _Interval()
         for each in self._recent:
             window.seconds += each.seconds
@@ -229,12 +229,12 @@ class Traffic:
         return lambda key: {"produced": produced[key] / 10, "consumed": consumed[key] / 10}
 
     async def summary(self, _: Arguments) -> Row:
-        """The page data for the whole cluster."""
+        """Return the current rates and lag of the whole cluster."""
         now = await self.current()
         return {**self.rates()(CLUSTER), "lag": None if now.gaps else now.lag[CLUSTER]}
 
     async def history(self, arguments: Arguments) -> Row:
-        """The page data for the charts of a `kind` and `name`: points of age in milliseconds, two rates and the lag."""
+        """Return the chart points for a `kind` and `name`. Each is [age in ms, produced/s, consumed/s, lag]."""
         seconds, now = integer(arguments, "seconds", 60, 86_400, default=900), trio.current_time()
         await self.current()
         if self._history is None:

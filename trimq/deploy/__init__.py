@@ -1,1 +1,1 @@
-"""The files that a cluster on separate machines needs: `certificates` for TLS, and `files` for `trimq init`."""
+"""Generates deployment files: TLS certificates (`certificates`) and the output of `trimq init` (`files`)."""

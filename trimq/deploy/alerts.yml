@@ -1,4 +1,4 @@
-# Alerts for Prometheus: add this file to `rule_files`. What each of them asks of you is in docs/operations.md.
+# Alerts for Prometheus: add this file to `rule_files`. docs/operations.md explains how to respond to each.
 groups:
   - name: trimq
     rules:
@@ -28,24 +28,24 @@ groups:
         for: 15s
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.node_id }} has no leader: nothing can be sent there. See `trimq broker list`."
+          summary: "{{ $labels.node_id }} has no leader and accepts no writes. See `trimq broker list`."
       - alert: TrimqNextFailureStopsWrites
         expr: max by (cluster, node_id) (trimq_spare_voters) < 1
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node_id }} has no replica to spare: bring the missing one back."
+          summary: "{{ $labels.node_id }} cannot tolerate another failure: restore the missing replica."
       - alert: TrimqReplicaBehind
         expr: max by (cluster, node_id, peer) (trimq_replica_lag_bytes) > 268435456
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.peer }} lacks {{ $value | humanize1024 }}B of the log of {{ $labels.node_id }}."
+          summary: "{{ $labels.peer }} lags {{ $value | humanize1024 }}B behind the leader of {{ $labels.node_id }}."
       - alert: TrimqLeadersChange
         expr: max by (cluster, node_id) (changes(trimq_term[15m])) > 3
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node_id }} had {{ $value }} elections in 15 minutes: a machine stalls, or the network fails."
+          summary: "{{ $labels.node_id }} had {{ $value }} elections in 15 minutes: check for stalls and network faults."
       - alert: TrimqSlowDisk
         expr: >-
           histogram_quantile(0.99,
@@ -53,7 +53,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.replica }} ({{ $labels.node_id }}) needs {{ $value }} s for a write."
+          summary: "The p99 disk write latency of {{ $labels.replica }} ({{ $labels.node_id }}) is {{ $value }} s."
       - alert: TrimqProcessorTaken
         expr: >-
           histogram_quantile(0.99,
@@ -61,19 +61,19 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.replica }} ({{ $labels.node_id }}) gets its turn {{ $value }} s late."
+          summary: "The p99 event loop delay of {{ $labels.replica }} ({{ $labels.node_id }}) is {{ $value }} s."
       - alert: TrimqSendsRefused
         expr: sum by (cluster, node_id) (rate(trimq_put_refused_total[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.node_id }} refuses messages: the clients' logs have the reason."
+          summary: "{{ $labels.node_id }} is rejecting sends: see the clients' logs for the reason."
       - alert: TrimqDiskFills
         expr: trimq_disk_free_bytes / (trimq_disk_free_bytes + rocketmq_storage_size_bytes) < 0.1
         for: 2m
         labels: {severity: page}
         annotations:
-          summary: "Less than a tenth of the disk of {{ $labels.replica }} ({{ $labels.node_id }}) is free."
+          summary: "Less than 10% of the disk of {{ $labels.replica }} ({{ $labels.node_id }}) is free."
       - alert: TrimqConsumersLate
         expr: >-
           max by (cluster, consumer_group, topic)
@@ -90,15 +90,15 @@ groups:
           unless last_over_time(rocketmq_send_to_dlq_messages_total[1h] offset 10m))) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Messages were given up: `trimq dlq list GROUP` shows them."
+          summary: "Messages were dead-lettered. See `trimq dlq list GROUP`."
       - alert: TrimqBackgroundTaskFails
         expr: sum by (cluster, node_id) (increase(trimq_task_failures_total[10m])) > 0
         labels: {severity: page}
         annotations:
-          summary: "A background task of {{ $labels.node_id }} fails: its log has the traceback."
+          summary: "A background task of {{ $labels.node_id }} failed: see the broker's log for the traceback."
       - alert: TrimqMessagesPassAGroupBy
         expr: max by (cluster, node_id) (trimq_groups_subscribed_differently + trimq_client_ids_doubled) > 0
         for: 5m
         labels: {severity: page}
         annotations:
-          summary: "A consumer group gets only part of its messages: `trimq group list` names it."
+          summary: "A consumer group is missing some of its messages. See `trimq group list`."

@@ -1,4 +1,4 @@
-"""A private certificate authority, and certificates for servers. The `openssl` program creates them."""
+"""Creates a private certificate authority and server certificates, using the `openssl` program."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ VALID_DAYS = 825
 """The longest validity that macOS accepts."""
 
 _COMMON_NAME_MAX = 64
-"""X.509's limit. Clients verify the alternative name, which has none."""
+"""X.509's limit. Clients verify the subject alternative name, which has no such limit."""
 _HOST_MAX = 251
-"""So that `HOST.pem` is a valid file name."""
+"""The longest host name for which `HOST.pem` is a valid file name."""
 _HOST_NAME = re.compile(r"(\*\.)?\w[\w-]{0,62}(\.\w[\w-]{0,62})*\.?", re.ASCII)
 
 
@@ -37,7 +37,9 @@ def check_host(host: str) -> None:
     if len(host) > _HOST_MAX:
         raise BadRequest(f"a host name can have at most {_HOST_MAX} characters: {host[:40]!r}... has {len(host)}")
     if host.lower() == "ca":
-        raise BadRequest("the files of the host 'ca' would replace the certificate authority's: use its full name")
+        raise BadRequest(
+            "the files for host 'ca' would overwrite the certificate authority's: use the host's full name"
+        )
     if not is_address(host) and (not _HOST_NAME.fullmatch(host) or host.replace(".", "").isdigit()):
         raise BadRequest(f"{host!r} is neither an IP address nor an ASCII host name, without a port")
 
@@ -50,7 +52,7 @@ def issue(directory: Path, hosts: list[str]) -> None:
     for host in hosts:
         check_host(host)
     if shutil.which("openssl") is None:
-        raise OSError("certificates need the program openssl, which is not installed")
+        raise OSError("cannot create certificates: openssl is not installed")
     directory.mkdir(parents=True, exist_ok=True)
     authority, authority_key = directory.absolute() / "ca.pem", directory.absolute() / "ca.key"
     if authority.exists() != authority_key.exists():

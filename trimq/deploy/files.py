@@ -1,6 +1,6 @@
-"""Everything that a new, secured cluster needs: a directory for each machine, and settings for clients and Prometheus.
+"""Generates the files for a new, secured cluster: a directory per machine, and settings for clients and Prometheus.
 
-Paths in a machine's files are relative to its directory, so that it works wherever it is copied.
+Paths in a machine's files are relative to its directory, so it can be copied anywhere.
 """
 
 from __future__ import annotations
@@ -42,13 +42,13 @@ class _Cluster:
 
 
 def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
-    """Write all files into a new or empty directory, or none. Returns the names of the machines' directories.
+    """Write the files into a new or empty directory, and return the names of the machines' subdirectories.
 
-    Raises `BadRequest` for invalid hosts, and `OSError`.
+    Writes nothing on failure. Raises `BadRequest` for invalid hosts, and `OSError`.
     """
     cluster = _Cluster(_checked(hosts))
     if directory.exists() and any(directory.iterdir()):
-        raise FileExistsError(f"{directory} is not empty, and nothing was written: choose another --dir")
+        raise FileExistsError(f"{directory} is not empty, so nothing was written: choose another --dir")
     directory.mkdir(0o700, parents=True, exist_ok=True)
     with TemporaryDirectory(dir=directory) as temporary:
         work = Path(temporary)
@@ -83,7 +83,7 @@ def write_cluster(directory: Path, hosts: Sequence[str]) -> list[str]:
 
 
 def _checked(hosts: Sequence[str]) -> list[str]:
-    """The hosts in their canonical spelling."""
+    """Validate the hosts and return their canonical forms."""
     if not HOSTS_MIN <= len(hosts) <= HOSTS_MAX:
         raise BadRequest(f"a replicated cluster needs {HOSTS_MIN} to {HOSTS_MAX} hosts, not {len(hosts)}")
     found: list[str] = []
@@ -93,7 +93,9 @@ def _checked(hosts: Sequence[str]) -> list[str]:
         if "*" in host or host in ("0.0.0.0", "::"):  # noqa: S104
             raise BadRequest(f"{given!r} is a wildcard: give each machine's own address")
         if host in ("ca", "prometheus", "admin.env"):
-            raise BadRequest(f"the name {host!r} is needed for other files: use the machine's full name or its address")
+            raise BadRequest(
+                f"the name {host!r} is reserved for other files: use the machine's full name or its address"
+            )
         if host in found:
             raise BadRequest(f"{given} is given twice: each node needs its own machine")
         found.append(host)
@@ -112,8 +114,8 @@ def _template(name: str) -> str:
 
 
 def _server_conf(cluster: _Cluster, host: str) -> str:
-    """The settings that a machine's broker and name server share."""
-    # On its own machine a name often resolves to loopback, so only an address is used for listening.
+    """Return the settings that a machine's broker and name server share."""
+    # A host name often resolves to loopback on its own machine, so bind only to an IP address.
     bind = host if is_address(host) else "0.0.0.0"  # noqa: S104
     return f"""\
 # Use 0.0.0.0 if the machine is behind NAT.

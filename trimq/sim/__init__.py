@@ -1,4 +1,4 @@
-"""A whole cluster in one deterministic simulation, for the tests of applications.
+"""Deterministic simulation of a whole cluster, for testing applications.
 
     from trimq.sim import Simulation, run_simulation
 
@@ -10,15 +10,15 @@
 
     run_simulation(scenario, seed=7)
 
-Name server, brokers and client are the real ones; network, disks, time and chance are simulated, so a run takes no
-waiting and the same seed gives the same run, in any process. What the scenario itself does must keep to the same rules:
-wait with `trio.sleep`, draw from `sim.rng`, use no threads, sockets or files. See docs/simulation.md.
+The name server, brokers and client are the real code. The network, disks, time and randomness are simulated, so sleeps
+take no real time and the same seed gives the same run in any process. The scenario must be deterministic too: wait with
+`trio.sleep`, take random numbers from `sim.rng`, and use no threads, sockets or files. See docs/simulation.md.
 
-Needs the server packages (`broker`, `namesrv`, `raft`), which come with the distribution. It reaches into Trio's
-scheduler, so it is for tests and nothing else.
+This package needs the server packages (`broker`, `namesrv`, `raft`), which are part of the distribution. It patches
+Trio's scheduler, so use it only in tests.
 """
 
-import trimq.servers  # noqa: F401  (first: the modules below import servers)
+import trimq.servers  # noqa: F401  # must come first: the modules below import the servers
 from trimq.sim.cluster import SimNode, SimSettings, Simulation, run_simulation, simulate
 from trimq.sim.deterministic import Trace
 

@@ -1,12 +1,11 @@
-"""The simulated cluster: a name server, broker nodes that die and return, and a host for clients.
+"""The simulated cluster: a name server, broker nodes that crash and restart, their disks, and a host for clients.
 
-A dying node's disk and network refuse its calls *before* its tasks are cancelled: `finally` blocks run at a simulated
-crash but not at a real one, and must not be able to save anything. Every life builds its objects anew from the disk.
+When a node is killed, its disk and network start failing its calls *before* its tasks are cancelled. Unlike a real
+crash, a simulated one runs `finally` blocks, and they must not be able to save anything. After each restart, the node
+rebuilds all its objects from the disk.
 
-A simulated machine's disk: the in-memory file system on the simulation's clock, with access to its synced content.
-
-The simulation's checks never believe a replica that says "durable": they compare with the synced content (rules S3 and
-S11 in docs/simulation.md).
+A simulated disk is the in-memory file system, driven by the simulation's clock. It exposes its synced content, so that
+the simulation's checks can verify durability without trusting the replicas (see docs/simulation.md).
 """
 
 from __future__ import annotations
@@ -54,25 +53,25 @@ __all__ = [
 
 HARD_STATE = "hard-state"
 _CRC_AT = 60
-"""Where a log entry's header keeps its CRC (docs/protocol.md)."""
+"""Offset of the CRC in a log entry's header (docs/protocol.md)."""
 
 
 class SimDisk(MemoryFileSystem):
-    """A disk whose calls last on the simulation's clock."""
+    """An in-memory disk whose operations take simulated time."""
 
     def __init__(
         self, clock: VirtualClock, rng: random.Random, *, latency_s: float, jitter_s: float, segment_bytes: int
     ) -> None:
         super().__init__(rng, latency_s=latency_s, jitter_s=jitter_s)
         self.rotted = False
-        """Bits were flipped: what is on it may differ from what was acknowledged, until it is mended."""
+        """Whether `corrupt` has flipped a bit, so that the content may differ from what was acknowledged."""
         self._clock = clock
         self._segment_bytes = segment_bytes
 
     async def open(self, path: str, *, create: bool = False) -> File:
         inode = self._names.get(path)
         if inode is not None and inode.failures and self.rng.random() < 0.3:
-            inode.evict()  # the cache lets go of what a failed sync has marked clean
+            inode.evict()  # the page cache evicts the pages that a failed fsync marked clean
         return await super().open(path, create=create)
 
     async def _take(self, seconds: float, *, shielded: bool) -> None:
@@ -81,18 +80,18 @@ class SimDisk(MemoryFileSystem):
         else:
             await super()._take(seconds, shielded=shielded)
 
-    # -- what a power cut would leave ---------------------------------------------------------------------------------
+    # -- durable state: what would survive a power loss ---------------------------------------------------------------
 
     def _durable(self, path: str) -> bytearray | None:
         inode = self._durable_names.get(path)
         return None if inode is None else inode.synced
 
     def hard_state(self) -> StoredState:
-        """Term and vote as they would be found after a power cut now."""
+        """Return the term and vote that would survive a power loss now."""
         return self._hard()[0]
 
     def starts_of(self, node: str) -> int:
-        """How often another member's store was started, as this disk would remember it after a power cut now."""
+        """Return the start count of another member's store, as it would be read from this disk after a power loss."""
         return self._hard()[1].get(node, ("", 0, 0))[1]
 
     def _hard(self) -> tuple[StoredState, Peers]:
@@ -102,22 +101,22 @@ class SimDisk(MemoryFileSystem):
         return (StoredState(), {}) if newest is None else newest[1:]
 
     def holds(self, start: int, end: int, crc: int) -> bool:
-        """Whether the entry of that header CRC would be found at [start, end) of the log."""
-        for at, content, inside in self._pieces(start, end):
+        """Return whether the entry with this header CRC is durable at [start, end) of the log."""
+        for at, content, inside in self._chunks(start, end):
             header = content[inside + _CRC_AT : inside + _CRC_AT + 4]
             return at == start and int.from_bytes(header, "big") == crc and self.holds_bytes(start, end)
         return False
 
     def holds_bytes(self, start: int, end: int) -> bool:
-        """Whether what a reader sees of [start, end) of the log would survive a power cut."""
-        for at, content, inside in self._pieces(start, end):
+        """Return whether the bytes now readable at [start, end) of the log would survive a power loss."""
+        for at, content, inside in self._chunks(start, end):
             size = min(end, at + self._segment_bytes - at % self._segment_bytes) - at
             now = self._names.get(segment_path(at - at % self._segment_bytes))
             if now is None or now.now[inside : inside + size] != content[inside : inside + size]:
                 return False
         return True
 
-    def _pieces(self, start: int, end: int) -> Iterator[tuple[int, bytearray, int]]:
+    def _chunks(self, start: int, end: int) -> Iterator[tuple[int, bytearray, int]]:
         at = start
         while at < end:
             base = at - at % self._segment_bytes
@@ -128,8 +127,11 @@ class SimDisk(MemoryFileSystem):
 
     # -- damage -------------------------------------------------------------------------------------------------------
 
-    def rot(self, rng: random.Random) -> str:
-        """Flip a bit of a file, more often than not of the log's written part; returns where, "" when nowhere."""
+    def corrupt(self, rng: random.Random) -> str:
+        """Flip one random bit in a file, usually in the written part of the log.
+
+        Returns the location as `path@offset`, or "" if the disk has no data.
+        """
         files = [path for path in self.paths() if self._names[path].now]
         logs = [path for path in files if path.startswith(LOG_DIR + "/") and not path.endswith(".new")]
         path = rng.choice(logs if logs and rng.random() < 0.7 else files or [""])
@@ -142,8 +144,10 @@ class SimDisk(MemoryFileSystem):
         self.rotted = True
         return f"{path}@{at}"
 
+    rot = corrupt  # earlier name
+
     def wipe(self) -> None:
-        """A new, empty disk."""
+        """Delete everything, as if the disk had been replaced."""
         for path in self.paths():
             self.remove(path)
         self._dirs = {""}
@@ -158,15 +162,15 @@ CLIENT_IP = "10.0.2.1"
 PEER_PORT = 40911
 CLIENT_PORT = 10911
 DIES_WITHIN_S = 60.0
-"""A dead process's tasks are gone by then, whatever they were at."""
+"""Time limit for the tasks of a killed process to exit."""
 READY_WITHIN_S = 60.0
 BROKER = BrokerConfig()
-"""What a broker does that is told nothing."""
+"""The default broker configuration."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimSettings:
-    """What a simulated cluster is like. Times in milliseconds of simulated time."""
+    """Size and timing of a simulated cluster. All times are simulated time."""
 
     nodes: int = 3
     groups: int = 1
@@ -175,20 +179,20 @@ class SimSettings:
     disk_ms: float = 0.5
     disk_jitter_ms: float = 0.5
     drift: tuple[float, ...] = ()
-    """Rate error of each node's wall clock."""
+    """Rate error of each node's wall clock: 0.01 is 1% fast."""
     rates: tuple[float, ...] = ()
-    """How fast each node's monotonic clock runs."""
+    """Speed of each node's monotonic clock: 1.0 is exact."""
     beat_ms: int = BROKER.heartbeat_ms
     election_ms: int = BROKER.election_ms
     segment_bytes: int = 256 << 10
     retention_s: int = 0
-    """Messages are kept so long; 0: for good."""
+    """Message retention in seconds. 0 leaves it to the broker's default."""
     broker: Mapping[str, Any] = field(default_factory=dict)
-    """Fields of `BrokerConfig` that every broker has besides, by name: `{"delay_levels_ms": (500, 1000)}`."""
+    """Extra `BrokerConfig` fields for every broker, such as `{"delay_levels_ms": (500, 1000)}`."""
 
 
 class SimClock:
-    """A wall clock with a rate error. Nothing may depend on its agreeing with anybody's."""
+    """A wall clock that can drift and jump. No code may assume that it agrees with another clock."""
 
     def __init__(self, drift: float = 0.0) -> None:
         self.jump_ms = 0
@@ -199,7 +203,7 @@ class SimClock:
 
 
 class SimNode:
-    """One machine: one broker process with a replica of every group."""
+    """A simulated machine. It runs one broker process, which hosts a replica of every replica group."""
 
     def __init__(self, sim: Simulation, number: int) -> None:
         self.sim = sim
@@ -207,9 +211,9 @@ class SimNode:
         self.name = f"n{number}"
         self.ip = f"10.0.0.{number + 1}"
         self.lives = 0
-        """Of the process."""
+        """Number of times the process has been started."""
         self.boots = 1
-        """Lives of the machine."""
+        """Number of times the machine has booted."""
         settings = sim.settings
         self.clock = SimClock(settings.drift[number] if settings.drift else 0.0)
         self.broker: Broker | None = None
@@ -231,15 +235,18 @@ class SimNode:
         }
 
     def replicas(self) -> list[Replica]:
-        """What runs on this machine now."""
+        """Return the replicas now running on this machine."""
         if not self.up or self.stopping or self.broker is None:
             return []
         return list(self.broker.replicas)
 
     async def start(self) -> None:
-        """Boot, unless another task does; the broker opens in the background. Waits for the old life to end."""
+        """Start the broker process, unless it is already running.
+
+        Waits for the previous process to exit, but not for the new broker to be ready.
+        """
         if not self.up:
-            await self._down.wait()  # somebody else may start it meanwhile
+            await self._down.wait()  # another task may start the node meanwhile
         if self.up:
             return
         self.up = True
@@ -251,12 +258,16 @@ class SimNode:
         self.sim.nursery.start_soon(self._run, network)
 
     async def kill(self, *, power: bool = False) -> None:
-        """The process dies (the page cache survives), or its machine does (unsynced bytes are gone)."""
+        """Kill the broker process. The page cache survives, unless `power` is true.
+
+        With `power`, the machine loses power: unsynced writes may be lost, and peers see silence instead of a
+        connection reset.
+        """
         assert self.up
         self.up = False
         self.boots += power
         self.sim.dying(self)
-        self.sim.clock.resume(self.name)  # SIGKILL ends a stopped process too
+        self.sim.clock.resume(self.name)  # SIGKILL also kills a stopped process
         self.sim.net.kill(self.ip, dark=power)
         for disk in self.disks.values():
             disk.off = True
@@ -275,7 +286,10 @@ class SimNode:
         self._down.set()
 
     async def stop(self) -> bool:
-        """A clean stop (SIGTERM): hand over, flush, leave. False when the machine was down, or died meanwhile."""
+        """Shut down gracefully, as on SIGTERM: transfer leadership, flush and exit.
+
+        Returns False if the broker was not running, or was killed during the shutdown.
+        """
         if not self.up or self.stopping or self.broker is None:
             return False
         self.stopping = True
@@ -289,11 +303,11 @@ class SimNode:
         return True
 
     def pause(self) -> None:
-        """SIGSTOP: nothing runs on it, and nobody is told."""
+        """Freeze the process, as SIGSTOP does. Its connections stay open."""
         self.sim.clock.pause(self.name)
 
     def resume(self) -> None:
-        """SIGCONT."""
+        """Resume a paused process, as SIGCONT does."""
         self.sim.clock.resume(self.name)
 
     def _process_ended(self) -> None:
@@ -321,7 +335,7 @@ class SimNode:
                     await trio.sleep_forever()
         except Exception as error:
             if not self.up:
-                return  # a dead machine may fail in any way
+                return  # errors in a killed process are expected
             if not _is_start_error(error):
                 sim.failures.append(f"{self.name}: {_text(error)}")
                 raise
@@ -332,7 +346,7 @@ class SimNode:
             self._ended.set()
 
     async def _restart(self) -> None:
-        """What a service manager does with a process that could not start."""
+        """Restart a process that failed to start, as a service manager would."""
         await trio.sleep(1.0)
         await self.start()
 
@@ -347,7 +361,7 @@ class SimNode:
                 disk.hands = None
 
     def config(self, group: str) -> BrokerConfig:
-        """The configuration of this node's replica of a group."""
+        """Return the configuration of this node's replica of `group`."""
         at = self.sim.groups.index(group)
         settings = self.sim.settings
         nodes = range(settings.nodes)
@@ -373,14 +387,14 @@ class SimNode:
 
 
 class Simulation:
-    """Everything there is in one run. Made by `run_simulation`."""
+    """The cluster, network and clock of one simulated run. Created by `run_simulation`."""
 
     def __init__(
         self, clock: VirtualClock, trace: Trace, nursery: trio.Nursery, seed: object, settings: SimSettings
     ) -> None:
         self.clock, self.trace, self.nursery, self.seed, self.settings = clock, trace, nursery, seed, settings
         self.rng = random.Random(f"{seed}/scenario")
-        """For the scenario's own choices."""
+        """Seeded randomness for the scenario."""
         self.groups = [f"broker-{chr(ord('a') + n)}" for n in range(settings.groups)]
         self.net = SimNetwork(
             clock,
@@ -404,16 +418,16 @@ class Simulation:
             await node.start()
 
     def dying(self, node: SimNode) -> None:
-        """Called when a node is killed, before anything of it ends: for those who count what a crash hits."""
+        """Hook called when a node is killed, before any of its state changes. Does nothing by default."""
 
     def clients(self) -> HostNetwork:
-        """The network as the clients' host sees it; that host never dies."""
+        """Return the network of the clients' host, which never fails."""
         if self._clients is None:
             self._clients = self.net.boot(CLIENT_IP)
         return self._clients
 
     def client(self, *, default_timeout: float = 10.0) -> AbstractAsyncContextManager[Client]:
-        """A client of the library on a host of its own, as `trimq.connect` gives it."""
+        """Open a client of the simulated cluster, like `trimq.connect`. All such clients share one host."""
         number = self._client_count
         self._client_count += 1
         return open_client(
@@ -426,13 +440,13 @@ class Simulation:
         )
 
     def worker(self, number: int) -> tuple[str, AbstractAsyncContextManager[Client]]:
-        """A client on a machine of its own, which may die; and that machine's address."""
+        """Boot a separate host that can be killed, and return its address and a client on it."""
         host = f"10.0.3.{number}"
         rng = random.Random(f"{self.seed}/worker/{number}")
         return host, open_client(NAMESRV, self.net.boot(host), SimClock(), rng, client_id=f"worker-{number}")
 
     def leader(self, group: str) -> SimNode | None:
-        """The node with the ready leader of the newest term."""
+        """Return the node that is the ready leader of `group` in the highest term, or None."""
         found: list[tuple[int, SimNode]] = []
         for node in self.nodes:
             for replica in node.replicas():
@@ -444,7 +458,7 @@ class Simulation:
         return next((r for r in node.replicas() if r.config.broker_name == group), None)
 
     async def until(self, holds: Callable[[], bool], seconds: float) -> bool:
-        """Wait for something to be the case, at most so long; whether it is."""
+        """Poll until `holds()` is true. Return False if it is still false after `seconds`."""
         deadline = trio.current_time() + seconds
         while not holds():
             if trio.current_time() >= deadline:
@@ -460,23 +474,27 @@ class Simulation:
         loop: Literal["trio", "asyncio"] = "trio",
         concurrency: int = 20,
     ) -> None:
-        """Send messages and have them handled, by workers that die at their work while a leader loses its power.
+        """Send `messages` and deliver them to `handler`, while workers crash and a leader loses power.
 
-        Returns when every message was handled and acknowledged; one at least was handled to its end *twice*. With
-        `loop="asyncio"` the handler runs there, one message at a time, and simulated time stands still for it: it may
-        use databases and files. Raises what the handler raises three times for the same message.
+        Returns when every message has been handled and acknowledged. At least one message is handled to completion
+        *twice*.
+
+        With `loop="asyncio"`, the handler runs under asyncio, one message at a time. Simulated time is frozen
+        meanwhile, so the handler may use real databases and files.
+
+        If the handler raises three times for the same message, its exception propagates.
         """
         await DeliveryRun(self, messages, handler, loop=loop, concurrency=concurrency).run()
 
     def isolate(self, node: SimNode, *, from_clients: bool = True) -> None:
-        """Cut a node off from the others, and from the clients; `heal` ends it."""
+        """Partition `node` from the other nodes and, by default, from the clients, until `heal` is called."""
         others = [other.ip for other in self.nodes if other is not node]
         for other in (*others, CLIENT_IP) if from_clients else others:
             self.net.cut(node.ip, other)
             self.net.cut(other, node.ip)
 
     async def heal(self) -> None:
-        """Links, disks and machines work again."""
+        """Clear all network and disk faults, resume paused nodes and restart killed ones."""
         self.net.heal()
         for node in self.nodes:
             node.resume()
@@ -494,21 +512,26 @@ def run_simulation(
     limit_s: float = 3600.0,
     keep: Callable[[str], object] | None = None,
 ) -> str:
-    """Run `scenario` in a cluster that is up and ready; returns the digest of everything that happened.
+    """Start a simulated cluster, wait until it is ready, and run `scenario` in it.
 
-    `limit_s`: simulated seconds after which it ends with `trio.TooSlowError`. `keep` gets each line of the trace.
-    What the scenario raises comes out in an exception group, as of any nursery.
+    Args:
+        seed: Determines the whole run.
+        limit_s: Simulated seconds after which `trio.TooSlowError` is raised.
+        keep: Called with each line of the trace.
+
+    Returns the digest of the trace, which is equal for identical runs. An exception from the scenario is raised in an
+    exception group, as from any nursery.
     """
     trace = Trace(keep)
 
     async def main(clock: VirtualClock) -> None:
-        ID_SOURCE.set(IdSource(random.Random(f"{seed}/ids"), SimClock()))  # here, so that every task has it
+        ID_SOURCE.set(IdSource(random.Random(f"{seed}/ids"), SimClock()))  # set here, so that every task inherits it
         with trio.fail_after(limit_s):
             async with trio.open_nursery() as nursery:
                 sim = Simulation(clock, trace, nursery, seed, settings or SimSettings())
                 await sim.start()
                 if not await sim.until(partial(_all_lead, sim), READY_WITHIN_S):
-                    raise trio.TooSlowError("the cluster did not get ready")
+                    raise trio.TooSlowError("the cluster did not become ready")
                 await scenario(sim)
                 nursery.cancel_scope.cancel()
 
@@ -534,14 +557,15 @@ def _text(error: BaseException) -> str:
 def simulate(
     seeds: int = 20, *, first_seed: int = 0, settings: SimSettings | None = None
 ) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
-    """Make a test of an async function: its first argument is the simulation, which is a new one for every seed.
+    """Turn an async function into a test that runs once per seed, each time in a new simulation.
 
-    Further arguments are fixtures, the same for all seeds. What fails says with which seed.
+    The function's first argument is the `Simulation`. Any others are pytest fixtures, shared by all seeds. A failure
+    carries a note with its seed.
     """
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
         @functools.wraps(test)
-        def run(*args: Any, **fixtures: Any) -> None:  # Any: whatever the test takes
+        def run(*args: Any, **fixtures: Any) -> None:  # Any: the test's own parameters
             for seed in range(first_seed, first_seed + seeds):
                 try:
                     run_simulation(lambda sim: test(*args, sim, **fixtures), seed=seed, settings=settings)
@@ -553,7 +577,7 @@ def simulate(
         signature = inspect.signature(test)
         simulated = next(name for name in signature.parameters if name != "self")
         rest = [each for name, each in signature.parameters.items() if name != simulated]
-        run.__signature__ = signature.replace(parameters=rest)  # type: ignore[attr-defined]  # what pytest looks at
+        run.__signature__ = signature.replace(parameters=rest)  # type: ignore[attr-defined]  # pytest finds fixtures here
         del run.__wrapped__
         return run
 
@@ -561,7 +585,7 @@ def simulate(
 
 
 def _only(error: BaseException) -> BaseException:
-    """What a nursery wrapped."""
+    """Unwrap exception groups that contain a single exception."""
     while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
         error = error.exceptions[0]
     return error

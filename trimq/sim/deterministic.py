@@ -1,17 +1,17 @@
-"""A deterministic Trio scheduler with virtual time, and the trace that proves that two runs were equal.
+"""A deterministic Trio scheduler with virtual time, and a trace for checking that two runs were identical.
 
-**Repeatable.** Trio shuffles each batch of runnable tasks. Two private switches make that shuffle a function of the
-seed: the first sorts the batch, the second seeds the shuffle; one without the other gives a new trace each run. A test
-runs the same seed in two processes with different hash seeds, so a release of Trio that drops the hook is noticed.
+**Determinism.** Trio shuffles each batch of runnable tasks. Two private switches make that shuffle a function of the
+seed: one sorts the batch, and the other seeds the shuffle. Both are needed. A test runs the same seed in two processes
+with different hash seeds, to detect a Trio release that removes these hooks.
 
-**Quick.** Time is a number that moves when nothing can run (`VirtualClock`): no thread, socket or file may be inside.
-What the simulated disk and network do later, and every `trio.sleep`, is an entry in the clock's own heap instead of a
-cancel scope with a deadline; nothing polls the kernel, and there are no instruments. That is twice as quick as
-`trio.testing.MockClock` and changes nothing that a task can see.
+**Speed.** Time advances only when no task is runnable (`VirtualClock`), so simulated code must not use threads, sockets
+or files. Disk and network events and every `trio.sleep` are entries in the clock's own heap, instead of cancel scopes
+with deadlines. The kernel is almost never polled, and instruments are disabled. This is twice as fast as
+`trio.testing.MockClock`, and tasks cannot observe the difference.
 
-**Hosts.** A task belongs to the host that is set in the context it was started from (`HOST`). The tasks of a paused
-host are not run: what would have woken them has happened when they go on, as with SIGSTOP. A host's clock may be fast
-or slow: its sleeps and its Raft time pass at that rate.
+**Hosts.** A task belongs to the host named by `HOST` in the context that started it. The tasks of a paused host do not
+run. As with SIGSTOP, their wakeups take effect when the host resumes. A host's clock may run fast or slow, which
+affects its sleeps and its Raft timers.
 """
 
 from __future__ import annotations
@@ -28,18 +28,18 @@ from contextvars import ContextVar
 from typing import Any
 
 import trio
-import trio._core._run as trio_run  # private: the only place in the tree that touches it
+import trio._core._run as trio_run  # private API, used only in this module
 
 import raft.node
 
 __all__ = ["HOST", "Trace", "VirtualClock", "run_deterministic", "wait_s"]
 
 HOST: ContextVar[str] = ContextVar("HOST", default="")
-"""Where a task runs; "" is nowhere in particular, and never paused."""
+"""The host that a task runs on. Tasks with the default, "", are never paused."""
 
 
 class Trace:
-    """Everything observable, in order, as one digest. With `keep`, the lines as well."""
+    """A running digest of all observable events, in order. If given, `keep` is called with each line."""
 
     def __init__(self, keep: Callable[[str], object] | None = None) -> None:
         self._hash = hashlib.sha256()
@@ -59,11 +59,11 @@ class Trace:
 
 
 class _RunQueue(deque[Any]):
-    """Trio's queue of runnable tasks, without those of paused hosts."""
+    """Trio's queue of runnable tasks, modified to hold back the tasks of paused hosts."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.paused: set[str] = set()  # membership only
+        self.paused: set[str] = set()  # never iterated, so hash order does not matter
         self._held: list[tuple[str, Any]] = []
 
     def append(self, task: Any) -> None:
@@ -85,34 +85,34 @@ class _RunQueue(deque[Any]):
 
 
 class VirtualClock(trio.abc.Clock):
-    """Time that stands still while a task can run, and then jumps to whatever comes next."""
+    """A clock that is frozen while any task is runnable, and then jumps to the next event."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self.over = False
         self.rates: dict[str, float] = {}
-        """How fast a host's monotonic clock runs; 1.0 when it is not in here."""
+        """Speed of each host's monotonic clock. The default is 1.0."""
         self.runq: _RunQueue = _RunQueue()
         self._heap: list[tuple[float, int, Callable[[], object]]] = []
         self._serial = 0
 
     def pause(self, host: str) -> None:
-        """Run none of the host's tasks until `resume`."""
+        """Stop scheduling the host's tasks until `resume` is called."""
         self.runq.paused.add(host)
 
     def resume(self, host: str) -> None:
         self.runq.resume(host)
 
     def rate(self) -> float:
-        """Of the host whose task asks."""
+        """Return the clock speed of the calling task's host."""
         return self.rates.get(HOST.get(), 1.0) if self.rates else 1.0
 
     def now_ms(self) -> int:
-        """Raft's reading of the monotonic clock on the host that asks."""
+        """Return the monotonic time of the calling task's host, in milliseconds, for Raft."""
         return int(self.now * self.rate() * 1000)
 
     def at(self, when: float, call: Callable[[], object]) -> None:
-        """Call `call` when nothing can run and it is `when`; equal times in the order of asking."""
+        """Schedule `call` for time `when`. Calls with equal times run in the order they were scheduled."""
         self._serial += 1
         heapq.heappush(self._heap, (when, self._serial, call))
 
@@ -123,7 +123,7 @@ class VirtualClock(trio.abc.Clock):
         return self.now
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
-        """Trio asks only when no task can run: the moment to move on."""
+        """Advance to the next event. Trio calls this only when no task is runnable."""
         heap = self._heap
         due = heap[0][0] if heap else math.inf
         if due > deadline:
@@ -131,8 +131,8 @@ class VirtualClock(trio.abc.Clock):
             return 0.0
         if due == math.inf:
             if self.over:
-                return math.inf  # Trio's own last steps go through a real pipe
-            raise RuntimeError("every task waits, and nothing will ever happen")
+                return math.inf  # Trio's shutdown uses a real pipe
+            raise RuntimeError("deadlock: every task is blocked and no event is scheduled")
         self.now = now = max(self.now, due)
         while heap and heap[0][0] <= now:
             heapq.heappop(heap)[2]()
@@ -140,36 +140,39 @@ class VirtualClock(trio.abc.Clock):
 
 
 async def wait_s(clock: VirtualClock, seconds: float) -> None:
-    """Wait without being cancelled, as a call in a thread does."""
+    """Sleep uncancellably, like a blocking call in a thread."""
     task = trio.lowlevel.current_task()
     clock.at(clock.now + seconds, lambda: trio.lowlevel.reschedule(task))
-    await trio.lowlevel.wait_task_rescheduled(_not_now)
+    await trio.lowlevel.wait_task_rescheduled(_refuse_abort)
 
 
-def _not_now(_raise: object) -> trio.lowlevel.Abort:
+def _refuse_abort(_raise: object) -> trio.lowlevel.Abort:
     return trio.lowlevel.Abort.FAILED
 
 
 def _inside(clock: VirtualClock) -> bool:
-    """Is it the simulated run that calls? Another thread of the process may have a loop of its own."""
+    """Return whether the caller is in the simulated run. Other threads may have their own event loops."""
     runner = getattr(trio_run.GLOBAL_RUN_CONTEXT, "runner", None)
     return runner is not None and runner.clock is clock
 
 
 class _Randomness:
-    """Trio's source of chance: the seed's for the simulated run, the usual one for every other."""
+    """Replacement for Trio's random generator: seeded in the simulated run, unchanged elsewhere."""
 
-    def __init__(self, clock: VirtualClock, ours: random.Random, theirs: random.Random) -> None:
+    def __init__(self, clock: VirtualClock, seeded: random.Random, original: random.Random) -> None:
         self._clock = clock
-        self._ours = ours
-        self._theirs = theirs
+        self._seeded = seeded
+        self._original = original
 
-    def __getattr__(self, name: str) -> Any:  # Any: whatever Trio asks of a random.Random
-        return getattr(self._ours if _inside(self._clock) else self._theirs, name)
+    def __getattr__(self, name: str) -> Any:  # Any: any attribute of random.Random
+        return getattr(self._seeded if _inside(self._clock) else self._original, name)
 
 
 def _sleepers(clock: VirtualClock) -> dict[str, Any]:
-    """`trio.current_time`, `trio.sleep` and `trio.sleep_until` on the clock's heap, for the simulated run alone."""
+    """Return replacements for `trio.current_time`, `trio.sleep` and `trio.sleep_until` that use the clock's heap.
+
+    Outside the simulated run, they call the originals.
+    """
     their_time, their_sleep, their_sleep_until = trio.current_time, trio.sleep, trio.sleep_until
 
     def current_time() -> float:
@@ -210,7 +213,7 @@ def _sleepers(clock: VirtualClock) -> dict[str, Any]:
 
 
 class _NoPolling:
-    """Trio's I/O manager, which there is nothing to ask; signals (Ctrl-C) are looked for now and then."""
+    """Wrapper that skips most polls of Trio's I/O manager. The remaining ones pick up signals such as Ctrl-C."""
 
     EVERY = 4096
 
@@ -233,8 +236,8 @@ class _NoPolling:
 
 
 @contextmanager
-def _switched(seed: int, clock: VirtualClock) -> Iterator[None]:
-    ours: list[tuple[dict[str, Any], dict[str, Any]]] = [
+def _patched(seed: int, clock: VirtualClock) -> Iterator[None]:
+    patches: list[tuple[dict[str, Any], dict[str, Any]]] = [
         (
             vars(trio_run),
             {
@@ -244,8 +247,8 @@ def _switched(seed: int, clock: VirtualClock) -> Iterator[None]:
         ),
         (vars(trio), _sleepers(clock)),
     ]
-    saved = [(where, {name: where[name] for name in names}) for where, names in ours]
-    for where, names in ours:
+    saved = [(where, {name: where[name] for name in names}) for where, names in patches]
+    for where, names in patches:
         where.update(names)
     now_ms = vars(raft.node.RaftNode)["now_ms"]
     their_ms = raft.node.RaftNode.now_ms
@@ -254,7 +257,7 @@ def _switched(seed: int, clock: VirtualClock) -> Iterator[None]:
     )
     collecting = gc.isenabled()
     gc.collect()
-    gc.disable()  # finalisers would run at moments that depend on what ran before
+    gc.disable()  # otherwise the timing of finalisers would depend on earlier runs
     try:
         yield
     finally:
@@ -266,14 +269,14 @@ def _switched(seed: int, clock: VirtualClock) -> Iterator[None]:
 
 
 def run_deterministic(main: Callable[[VirtualClock], Awaitable[None]], seed: int) -> None:
-    """Run `main` under a clock of its own, which begins at 0."""
+    """Run `main` deterministically, with a new virtual clock that starts at 0."""
     clock = VirtualClock()
 
     async def run() -> None:
         runner = trio_run.GLOBAL_RUN_CONTEXT.runner
         clock.runq.extend(runner.runq)
         runner.runq = clock.runq
-        runner.instruments = {}  # type: ignore[assignment]  # a plain dict: asked five times a step
+        runner.instruments = {}  # type: ignore[assignment]  # a plain dict is faster: checked five times per step
         polling = runner.io_manager
         runner.io_manager = _NoPolling(polling)  # type: ignore[assignment]
         try:
@@ -282,5 +285,5 @@ def run_deterministic(main: Callable[[VirtualClock], Awaitable[None]], seed: int
             runner.io_manager = polling
             clock.over = True
 
-    with _switched(seed, clock):
+    with _patched(seed, clock):
         trio.run(run, clock=clock)

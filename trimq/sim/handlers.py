@@ -1,4 +1,4 @@
-"""`@simulate`: does a handler bear what happens to it in production?
+"""Test that a message handler survives crashes and redelivery (`Simulation.deliver`).
 
     @simulate(seeds=200)
     async def test_each_order_is_billed_once(sim: Simulation) -> None:
@@ -10,14 +10,14 @@
         await sim.deliver([Message(topic="orders", body=b"12", keys=["a"])], bill)
         assert billed == {"a": 12}
 
-trimq delivers *at least once*: a worker that dies after its work and before its acknowledgement leaves a message that
-comes again. Tests hardly ever meet that moment. Here each seed meets it at least once, at other messages and other
-places of the handler each time, while leaders lose their power.
+Delivery is *at least once*: if a worker crashes after processing a message but before acknowledging it, the message is
+redelivered. Ordinary tests rarely hit that window. Here every seed hits it at least once. The seed also chooses further
+crashes, at different messages and different awaits of the handler, and the moment at which a leader loses power.
 """
 
 from __future__ import annotations
 
-import asyncio  # noqa: TID251  (an application's handlers may be written for it)
+import asyncio  # noqa: TID251  # applications may have asyncio handlers
 import inspect
 import math
 import random
@@ -44,17 +44,17 @@ Handler = Callable[[Received], Awaitable[object] | object]
 Loop = Literal["trio", "asyncio"]
 
 DEATHS_MAX = 3
-"""Of workers, in one seed."""
+"""Maximum number of worker crashes per seed."""
 STEPS_MAX = 6
-"""A worker dies within so many awaits of a handler, or when the handler has ended."""
+"""A worker crashes at one of the handler's first `STEPS_MAX` awaits, or after the handler returns."""
 FAILURES_MAX = 3
-"""When a handler has raised so often for one message, its error ends the test."""
+"""The test fails once the handler has raised this many times for one message."""
 SEND_S = 60.0
 GROUP = "handlers"
 
 
 class DeliveryWorld(Protocol):
-    """What a delivery needs of the simulation."""
+    """The part of `Simulation` that `DeliveryRun` needs."""
 
     rng: random.Random
     net: SimNetwork
@@ -76,27 +76,28 @@ class Node(Protocol):
 
 
 class DeliveryRun:
-    """What `Simulation.deliver` does: workers that die one after the other, and a leader that does."""
+    """One call of `Simulation.deliver`: a series of workers that crash, and one leader failover."""
 
     def __init__(
         self, sim: DeliveryWorld, messages: Sequence[Message], handler: Handler, *, loop: Loop, concurrency: int
     ) -> None:
         self._sim, self._handler = sim, handler
-        self._messages = [replace(message) for message in messages]  # one object would be a repetition in the next seed
+        # Copied, because the same object would be deduplicated as a retry under the next seed.
+        self._messages = [replace(message) for message in messages]
         self._concurrency = concurrency
         self._runner = asyncio.Runner() if loop == "asyncio" else None
         rng = sim.rng
         places = rng.sample(range(1, len(messages) + 1), min(len(messages), rng.randint(1, DEATHS_MAX)))
         self._deaths: dict[int, float] = {place: rng.randint(1, STEPS_MAX) for place in places}
-        """Number of the call in which a worker dies -> after how many awaits."""
-        self._deaths[places[0]] = math.inf  # once at least when all is done but the acknowledgement
+        """Handler call number -> number of awaits after which the worker crashes."""
+        self._deaths[places[0]] = math.inf  # always crash once between the handler and the acknowledgement
         self._failover = rng.randint(1, len(messages))
-        """Number of the call in which the leader loses its power."""
+        """Handler call number at which the leader loses power."""
         self._calls = 0
         self._failed: Counter[str] = Counter()
         self._given_up: Exception | None = None
         self._done: set[str] = set()
-        self._news = trio.Event()
+        self._progress = trio.Event()
 
     async def run(self) -> None:
         sim = self._sim
@@ -116,14 +117,14 @@ class DeliveryRun:
                 await stream.send(message)
 
     async def _work(self, number: int) -> None:
-        """The life of one worker."""
+        """Run one worker until it crashes or all messages are handled."""
         sim = self._sim
         host, client = sim.worker(number)
         with trio.CancelScope() as incarnation:
 
             def die() -> None:
                 if not incarnation.cancel_called:
-                    sim.net.kill(host, dark=False)  # first, so that nothing is acknowledged on the way out
+                    sim.net.kill(host, dark=False)  # first, so that cleanup code cannot acknowledge anything
                     incarnation.cancel()
 
             topics = {message.topic: Tag() for message in self._messages}
@@ -134,8 +135,8 @@ class DeliveryRun:
             ):
                 nursery.start_soon(partial(consumer.run, partial(self._handle, die), concurrency=self._concurrency))
                 while len(self._done) < len(self._messages):
-                    self._news = trio.Event()
-                    await self._news.wait()
+                    self._progress = trio.Event()
+                    await self._progress.wait()
                     if self._given_up is not None:
                         raise self._given_up
                 await trio.sleep(1)  # messages whose offsets a dead worker did not commit are redelivered
@@ -156,7 +157,7 @@ class DeliveryRun:
             self._failed[message.id] += 1
             if self._failed[message.id] == FAILURES_MAX and self._given_up is None:
                 self._given_up = error
-                self._news.set()
+                self._progress.set()
             raise
         if steps:
             die()
@@ -165,7 +166,7 @@ class DeliveryRun:
 
     def _settle(self, message: Received) -> None:
         self._done.add(message.id)
-        self._news.set()
+        self._progress.set()
 
     async def _call(self, message: Received, steps: float, die: Callable[[], None]) -> None:
         async def work() -> None:
@@ -184,7 +185,7 @@ class DeliveryRun:
 
         name, sniffio.thread_local.name = sniffio.thread_local.name, "asyncio"
         try:
-            self._runner.run(on_asyncio())  # simulated time stands still meanwhile
+            self._runner.run(on_asyncio())  # simulated time is frozen meanwhile
         except asyncio.CancelledError:
             if not steps:
                 raise
@@ -204,9 +205,9 @@ class DeliveryRun:
 def _interrupted(
     work: Coroutine[Any, Any, None], steps: float, interrupt: Callable[[], object]
 ) -> Generator[Any, Any, None]:
-    """Await `work`, and call `interrupt` when it waits for the `steps`-th time."""
+    """Await `work`, and call `interrupt` when it suspends for the `steps`-th time."""
     send: Callable[[Any], Any] = work.send
-    value: Any = None  # Any: between the coroutine and its event loop
+    value: Any = None  # Any: passed between the coroutine and its event loop
     while True:
         try:
             trap = send(value)

@@ -1,9 +1,10 @@
-"""A simulated network that behaves as TCP does, repeatably from a seed.
+"""A deterministic simulated network with TCP semantics.
 
-Bytes arrive in order or not at all; each piece takes the link's latency. A *cut* is silence: what is under way waits
-and arrives some time after healing, connecting hangs, and a sender whose bytes stay unacknowledged for 15 s loses the
-connection. A killed process is a reset for its connected peers and a refusal for new connections; a machine without
-power is silence until it is back, and then a reset. Writes may arrive in pieces.
+Bytes arrive in order or not at all, after the link's latency, and a write may arrive in several chunks.
+
+A partition is silent. Data in flight is held and arrives shortly after the link heals, new connections hang, and a
+connection whose data stays unacknowledged for 15 s is reset. Killing a process resets its connections and refuses new
+ones. A machine without power is silent until it boots again, and then resets its old connections.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from trimq.sim.deterministic import Trace, VirtualClock
 __all__ = ["HostNetwork", "SimNetwork", "SimStream"]
 
 WINDOW_BYTES = 256 << 10
-"""What a sender may have under way and unread on one connection."""
+"""Maximum bytes in flight or unread on one connection."""
 YIELD_SHARE = 0.25
-"""How often a send lets others run first, although there is room: a real one always does, and it costs a turn."""
+"""Probability that a send yields although the window has space. A real send always yields, but that is slower."""
 SHORT_SHARE = 0.05
-"""How often a prompt send takes less than there is room for."""
+"""Probability that `send_now` accepts fewer bytes than the window allows."""
 DEAD_AFTER_S = 15.0
-"""A connection whose bytes are not acknowledged for so long is reset, as by a firewall between the two."""
+"""A connection is reset, as a firewall might do, after its data has been unacknowledged for this long."""
 
 
 class _Kind(Enum):
@@ -45,7 +46,7 @@ class _Pipe:
     def __init__(self, source: str, target: str) -> None:
         self.source, self.target = source, target
         self.arrived = bytearray()
-        self.under_way = 0
+        self.in_flight = 0
         self.ended = False
         self.reset = False
         self.arrives_at = 0.0
@@ -102,7 +103,7 @@ class SimStream:
                 raise trio.ClosedResourceError
             if pipe.reset or self._in.reset:
                 raise BrokenPipeError("connection lost")
-            capacity = WINDOW_BYTES - pipe.under_way - len(pipe.arrived)
+            capacity = WINDOW_BYTES - pipe.in_flight - len(pipe.arrived)
             if capacity <= 0:
                 await pipe.waiting.park()
                 continue
@@ -110,11 +111,11 @@ class SimStream:
             view = view[capacity:]
 
     def send_now(self, data: bytes) -> int:
-        """See `trimq.env.Prompt`: a full window, or a part now and then, leaves the rest to `send_all`."""
+        """Send what fits without blocking (see `trimq.env.Prompt`). Occasionally simulates a short write."""
         pipe = self._out
         if self._closed or pipe.reset or self._in.reset:
             return 0
-        size = min(len(data), max(0, WINDOW_BYTES - pipe.under_way - len(pipe.arrived)))
+        size = min(len(data), max(0, WINDOW_BYTES - pipe.in_flight - len(pipe.arrived)))
         if size and self._net.rng.random() < SHORT_SHARE:
             size = self._net.rng.randrange(size)
         if size:
@@ -131,7 +132,7 @@ class SimStream:
 
 
 class HostNetwork:
-    """The network as one life of one host sees it."""
+    """The network interface of one incarnation of a host."""
 
     def __init__(self, net: SimNetwork, host: str) -> None:
         self._net, self.host = net, host
@@ -139,7 +140,7 @@ class HostNetwork:
 
     def _alive(self) -> None:
         if self.dead:
-            raise OSError("the host is gone")
+            raise OSError("the host is down")
 
     async def connect(self, host: str, port: int) -> Stream:
         self._alive()
@@ -152,7 +153,7 @@ class HostNetwork:
         self._alive()
         accept = net.listeners.get((host, port))
         if accept is None:
-            raise ConnectionRefusedError(111, f"{host}:{port} refuses")
+            raise ConnectionRefusedError(111, f"connection refused by {host}:{port}")
         there, back = _Pipe(self.host, host), _Pipe(host, self.host)
         there.other, back.other = back, there
         net.pipes += [there, back]
@@ -185,7 +186,7 @@ class HostNetwork:
 
 
 class SimNetwork:
-    """All hosts and links. What is under way is in the clock's heap."""
+    """All simulated hosts and links. Data in flight is stored in the clock's heap."""
 
     def __init__(
         self, clock: VirtualClock, rng: random.Random, trace: Trace, *, latency_ms: float, jitter_ms: float
@@ -196,29 +197,29 @@ class SimNetwork:
         self.pipes: list[_Pipe] = []
         self.ports = 32768
         self.changed = trio.Event()
-        """Set when links or hosts come back."""
+        """Set when a link heals or a host boots."""
         self.slow: dict[tuple[str, str], float] = {}
-        """Extra seconds a link takes."""
+        """Extra latency in seconds, by (source, target)."""
         self.thin: dict[tuple[str, str], float] = {}
-        """Bytes a second that a link carries; without an entry there is no limit."""
+        """Bandwidth in bytes per second, by (source, target). The default is unlimited."""
         self._partitions: set[tuple[str, str]] = set()
         self._dark: set[str] = set()
         self._hosts: dict[str, HostNetwork] = {}
         self._writes_left: dict[str, tuple[int, trio.Event]] = {}
 
-    # -- what hosts and faults ask --------------------------------------------------------------------------------
+    # -- hosts and fault injection ---------------------------------------------------------------------------------
 
     def boot(self, host: str) -> HostNetwork:
-        """A new life of a host. What still believed in the old one learns better."""
+        """Start a new incarnation of `host`, and reset the connections of the previous one."""
         self._dark.discard(host)
         self._writes_left.pop(host, None)
         self._reset_all(host)
         self._hosts[host] = HostNetwork(self, host)
-        self._came_back()
+        self._links_restored()
         return self._hosts[host]
 
     def kill(self, host: str, *, dark: bool) -> None:
-        """The process dies: its connections are reset; or, with `dark`, its machine does: silence."""
+        """Kill the host's process, which resets its connections. With `dark`, the host goes silent instead."""
         self._hosts[host].dead = True
         for address in [a for a in self.listeners if a[0] == host]:
             del self.listeners[address]
@@ -231,9 +232,9 @@ class SimNetwork:
                 pipe.poke()
 
     async def mute_after(self, host: str, writes: int) -> None:
-        """Let a host write `writes` more times, then drop all that it writes until it boots again.
+        """Let a host write `writes` more times, then drop its writes until it boots again.
 
-        Returns at that moment. Killing the host next models a process that dies between two system calls.
+        Returns when the host is muted. Killing it next models a process that crashes between two system calls.
         """
         muted = trio.Event()
         self._writes_left[host] = (writes, muted)
@@ -247,26 +248,28 @@ class SimNetwork:
         return host in self._writes_left and self._writes_left[host][1].is_set()
 
     def cut(self, source: str, target: str) -> None:
-        """Lose everything from `source` to `target`."""
+        """Partition the link from `source` to `target`. The opposite direction is not affected."""
         self._partitions.add((source, target))
 
-    def mend(self, pairs: Iterable[tuple[str, str]]) -> None:
-        """These links work again."""
+    def heal_links(self, pairs: Iterable[tuple[str, str]]) -> None:
+        """Clear the partitions, extra latency and bandwidth limits of these (source, target) links."""
         for pair in pairs:
             self._partitions.discard(pair)
             self.slow.pop(pair, None)
             self.thin.pop(pair, None)
-        self._came_back()
+        self._links_restored()
+
+    mend = heal_links  # earlier name
 
     def heal(self) -> None:
-        """All links work again."""
+        """Clear the partitions, extra latency and bandwidth limits of all links."""
         self._partitions.clear()
         self.slow.clear()
         self.thin.clear()
-        self._came_back()
+        self._links_restored()
 
     def reset(self, one: str, other: str) -> int:
-        """Break every connection between two hosts; returns how many there were."""
+        """Reset every connection between two hosts, and return their number."""
         broken = [p for p in self.pipes if {p.source, p.target} == {one, other} and not p.reset]
         for pipe in broken:
             self._break(pipe)
@@ -291,7 +294,7 @@ class SimNetwork:
             self._writes_left[pipe.source] = (left - 1, muted)
             if left <= 1:
                 muted.set()
-        pipe.under_way += len(data)
+        pipe.in_flight += len(data)
         if len(data) > 1 and self.rng.random() < 0.02:
             middle = self.rng.randrange(1, len(data))
             self._schedule(pipe, _Kind.DATA, data[:middle])
@@ -306,7 +309,7 @@ class SimNetwork:
         arrives = self.clock.now + self.latency(pipe.source, pipe.target)
         if self.thin:
             rate = self.thin.get((pipe.source, pipe.target))
-            if rate is not None:  # after what this connection has under way
+            if rate is not None:  # queued after the connection's data in flight
                 arrives = max(arrives, pipe.arrives_at + len(data) / rate)
         pipe.arrives_at = max(pipe.arrives_at, arrives)
         self._push(pipe.arrives_at, pipe, kind, data)
@@ -331,7 +334,7 @@ class SimNetwork:
             return
         self.trace("net", pipe.source, pipe.target, kind.value, len(data), zlib.crc32(data))
         if kind is _Kind.DATA:
-            pipe.under_way -= len(data)
+            pipe.in_flight -= len(data)
             pipe.arrived += data
         elif kind is _Kind.END:
             pipe.ended = True
@@ -342,7 +345,7 @@ class SimNetwork:
         pipe.poke()
 
     def _forget(self, pipe: _Pipe) -> None:
-        """Both directions are over: no task uses them any more."""
+        """Drop a connection that is closed in both directions."""
         self.pipes = [p for p in self.pipes if p is not pipe and p is not pipe.other]
 
     def _break(self, pipe: _Pipe) -> None:
@@ -351,7 +354,7 @@ class SimNetwork:
         pipe.poke()
 
     def _reset_all(self, host: str) -> None:
-        """Each peer of the host hears of it, if the link works, when the news arrives."""
+        """Reset the host's connections. Each peer notices when the reset reaches it over the link."""
         for pipe in self.pipes:
             if host == pipe.target:
                 self._break(pipe)
@@ -361,14 +364,14 @@ class SimNetwork:
         self.pipes = [p for p in self.pipes if not (p.reset and p.other.reset)]
 
     def _retransmit(self, pipe: _Pipe) -> None:
-        """Until now, whatever arrived has queued up behind what was held."""
+        """Deliver the held data, including everything that was queued after it meanwhile."""
         if self.reaches(pipe.source, pipe.target):
             held, pipe.held = pipe.held, []
             for kind, data in held:
                 self._deliver(pipe, kind, data)
 
-    def _came_back(self) -> None:
-        """Give what was held another chance, a retransmission later."""
+    def _links_restored(self) -> None:
+        """Schedule a retransmission of the data held on links that work again."""
         for pipe in self.pipes:
             if pipe.held and self.reaches(pipe.source, pipe.target):
                 self.clock.at(self.clock.now + self.rng.uniform(0.01, 0.4), partial(self._retransmit, pipe))

@@ -1,3 +1,3 @@
-"""Clusters for tests: `fixtures` for pytest, `local_cluster` for processes that are broken on purpose."""
+"""Test support: pytest fixtures (`fixtures`), and clusters of real processes for fault tests (`local_cluster`)."""
 
-import trimq.servers  # noqa: F401  (first: the modules here import servers)
+import trimq.servers  # noqa: F401  # must come first: the modules here import the servers

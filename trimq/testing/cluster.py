@@ -1,4 +1,4 @@
-"""Three brokers in this process that tests break: real sockets, so that any client on any event loop reaches them.
+"""A three-node cluster in a background thread, for failover tests.
 
     with ClusterThread() as mq:
         with blocking.connect(mq.namesrv) as client:
@@ -6,9 +6,10 @@
             mq.kill("leader")
             client.send("orders", b"2")
 
-The brokers are the real ones and elect for real; their disks are in memory, and each has a network with a gate in it.
-Time is real: an application's own database, HTTP client or event loop takes part. `trimq.sim` has the same cluster in
-simulated time, for code that waits for nothing outside.
+The brokers are the real code and hold real elections. Their disks are in memory, and each node's network passes through
+a gate that can block traffic. Sockets and time are real, so any client on any event loop can connect, and the test can
+use the application's own database or HTTP client. For code without external I/O, `trimq.sim` provides the same cluster
+in simulated time.
 """
 
 from __future__ import annotations
@@ -38,22 +39,22 @@ __all__ = ["ClusterThread"]
 
 LOOPBACK = "127.0.0.1"
 PEER_PORT = 40911
-"""What the nodes call each other's port; the system chooses the real ones."""
+"""Placeholder for the peer port in the nodes' configuration. The OS chooses the real ports."""
 GROUP = "broker-a"
 HEARTBEAT_MS, ELECTION_MS = 50, 200
-"""Shorter than a real cluster's: a test waits for each failover."""
+"""Shorter than the defaults, because tests wait for each failover."""
 POLL_S = 0.002
 
 
 class _Gate:
-    """One node's network: what passes, and where the others are."""
+    """The partition state and ports of one node."""
 
     def __init__(self, name: str, peer_ports: dict[str, int]) -> None:
         self.name = name
         self.peer_ports = peer_ports
-        """Where each node's peers reach it."""
+        """The real peer port of each node."""
         self.client_port = 0
-        """As long as the node lives: clients that know it find it there again."""
+        """Kept across restarts, so that clients can reconnect to the same address."""
         self.dead = True
         self.peers_partitioned = self.clients_partitioned = False
         self._changed = trio.Event()
@@ -70,7 +71,7 @@ class _Gate:
         return self.peers_partitioned if peers else self.clients_partitioned
 
     async def passed(self, peers: bool) -> None:
-        """Wait while the way is cut. Raises OSError once the node is dead."""
+        """Wait until the link is not partitioned. Raise OSError if the node has been killed."""
         while self.closed(peers) and not self.dead:
             await self._changed.wait()
         if self.dead:
@@ -78,7 +79,7 @@ class _Gate:
 
 
 class _GatedStream:
-    """A connection of a node. As over TCP, what cannot pass waits."""
+    """A connection of a node. As with TCP, a partition delays data instead of dropping it."""
 
     def __init__(self, inner: Stream, gate: _Gate, *, peers: bool) -> None:
         self._inner, self._gate, self._peers = inner, gate, peers
@@ -105,7 +106,7 @@ class _GatedStream:
 
 
 class _GatedNetwork:
-    """The network as one node sees it."""
+    """The network of one node, with all connections passing through its gate."""
 
     def __init__(self, gate: _Gate) -> None:
         self._gate = gate
@@ -117,7 +118,7 @@ class _GatedNetwork:
         await gate.passed(peers)
         if peers:
             if not gate.peer_ports.get(host):
-                raise ConnectionRefusedError(errno.ECONNREFUSED, f"{host} does not run")
+                raise ConnectionRefusedError(errno.ECONNREFUSED, f"{host} is not running")
             host, port = LOOPBACK, gate.peer_ports[host]
         return _GatedStream(await self._network.connect(host, port), gate, peers=peers)
 
@@ -139,14 +140,14 @@ class _GatedNetwork:
                 except OSError as error:
                     if port or error.errno != errno.EADDRINUSE:
                         raise
-                    bound = await nursery.start(serve, 0)  # somebody took it while the node was down
+                    bound = await nursery.start(serve, 0)  # the port was taken while the node was down
                 if not port:
                     gate.client_port = bound
                 task_status.started(bound)
 
 
 class _Node:
-    """One broker: its disk and its gate outlive its processes."""
+    """One broker. Its disk and its gate survive restarts."""
 
     def __init__(self, name: str, peer_ports: dict[str, int], config: BrokerConfig) -> None:
         from broker.store.fs_memory import MemoryDisk
@@ -162,27 +163,27 @@ class _Node:
 
     @property
     def leads(self) -> int:
-        """Its term as the ready leader; 0: it does not lead."""
+        """The node's term if it is a ready leader, otherwise 0."""
         replicas = self.broker.replicas if self.broker is not None else ()
         return max((each.replicator.status().term for each in replicas if each.ready), default=0)
 
-    async def request(self, question: Callable[[RaftCore, int], object]) -> None:
-        """Put a question to the consensus core, as soon as there is one."""
+    async def request(self, call: Callable[[RaftCore, int], object]) -> None:
+        """Call `call` on the Raft core, retrying until the core exists and accepts it."""
         from raft.core.types import RaftRefused
 
         assert self.broker is not None
-        replicator: Any = self.broker.replicas[0].replicator  # of a group of three: it has a Raft group
+        replicator: Any = self.broker.replicas[0].replicator  # a three-node replicator always uses Raft
         while True:
             try:
                 if replicator._group is not None:
-                    await replicator._group.request(question)
+                    await replicator._group.request(call)
                     return
             except RaftRefused:
                 pass
             await trio.sleep(POLL_S)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """One life of the process; `started` when it listens."""
+        """Run one incarnation of the broker. Reports `started` once it is listening."""
         from broker.process import Env, open_broker
 
         self.gate.dead = False
@@ -208,7 +209,7 @@ class _Node:
         yield self.disk
 
     async def kill(self, *, power: bool) -> None:
-        """`finally` blocks run, as they do not in a killed process: nobody hears of them or sees what they write."""
+        """Simulate a crash. `finally` blocks still run, but their network and disk writes are discarded."""
         if self.broker is None:
             return
         broker, self.broker = self.broker, None
@@ -227,35 +228,39 @@ class _Node:
 
 
 class ClusterThread(ServerThread):
-    """See the module docstring. Nodes are called `n0`, `n1`, `n2`; each method also takes "leader"."""
+    """A cluster of three brokers and a name server, with methods to kill and partition nodes.
+
+    Use it as a context manager. The nodes are named `n0`, `n1` and `n2`, and methods also accept "leader". `broker`
+    sets `BrokerConfig` fields on every node.
+    """
 
     def __init__(self, *, broker: dict[str, Any] | None = None) -> None:
         super().__init__()
         self.namesrv = ""
-        """What clients are given: `trimq.connect(cluster.namesrv)`."""
+        """The name server's address, for `trimq.connect(cluster.namesrv)`."""
         self._settings = broker or {}
         self._nodes: dict[str, _Node] = {}
         self._tasks: trio.Nursery | None = None
 
     @property
     def leader(self) -> str:
-        """The node that takes messages now; waits while there is none."""
+        """The name of the current leader. Blocks until there is one."""
         return self._call(self._find, "leader").name
 
     def kill(self, node: str = "leader", *, power: bool = False) -> str:
-        """End a node as `kill -9` does, or with `power` as a power cut does; returns its name."""
+        """Kill a node as `kill -9` does, and return its name. With `power`, its unsynced writes are lost too."""
         return self._call(self._kill, node, power)
 
     def start(self, node: str) -> None:
-        """Start a node that was killed, with the disk that it left."""
+        """Restart a killed node with its existing disk."""
         self._call(self._start, node)
 
     def partition(self, node: str = "leader", *, from_clients: bool = True) -> str:
-        """Cut a node off from the others, and from clients and name server; returns its name."""
+        """Partition a node from its peers and, by default, from clients and the name server. Return its name."""
         return self._call(self._partition, node, from_clients)
 
     def heal(self) -> None:
-        """Connect all nodes, and start those that were killed."""
+        """Remove all partitions and restart all killed nodes."""
         self._call(self._heal)
 
     @asynccontextmanager
@@ -306,13 +311,13 @@ class ClusterThread(ServerThread):
             self._tasks.cancel_scope.cancel()
 
     async def _elect(self, first: _Node) -> None:
-        """Without waiting for an election timeout, which would be most of the start."""
+        """Make `first` campaign at once. Waiting for an election timeout would dominate the startup time."""
         for node in self._nodes.values():
-            await node.request(lambda core, _: core.commit)  # there is a core once the group is formed there
+            await node.request(lambda core, _: core.commit)  # waits until the node has formed the group
         await first.request(lambda core, now_ms: core.campaign_by_order(now_ms, force=False))
 
     async def _listed(self) -> None:
-        """Until clients find the leader, whoever that is in the end."""
+        """Wait until the current leader is registered with the name server."""
         while True:
             leader = await self._find("leader")
             if leader.broker is not None and leader.broker.replicas:
@@ -324,7 +329,7 @@ class ClusterThread(ServerThread):
     async def _find(self, name: str) -> _Node:
         if name != "leader":
             if name not in self._nodes:
-                raise ValueError(f'no node {name!r}: there are {", ".join(self._nodes)}, and "leader"')
+                raise ValueError(f'unknown node {name!r}: use {", ".join(self._nodes)} or "leader"')
             return self._nodes[name]
         while True:
             node = max(self._nodes.values(), key=lambda each: each.leads)

@@ -1,14 +1,14 @@
-"""A real broker process whose disk, network, clock and scheduler fail on command.
+"""A real broker process with fault injection for its disk, network, clock and event loop.
 
-    python -m trimq.testing.faulty_broker TROUBLE_FILE -c broker-a.conf ...
+    python -m trimq.testing.faulty_broker FAULTS_FILE -c broker-a.conf ...
 
-The broker runs on real sockets and real files; thin layers between it and them do what the trouble file says: links to
-peers stall, the disk is full, slow, hangs or fails, the wall clock is off, the loop stops for a while. A drill writes
-one such file per node, and the node's process reads it when it changes. So real processes meet these faults without any
-privilege, on any machine: one direction of one link can be cut, or fdatasync can fail, without being root.
+The broker uses real sockets and files, through thin wrappers that apply the faults listed in a JSON file: partitioned
+peer links, a full, slow, hanging or failing disk, a wrong wall clock, or a blocked event loop. A drill writes one file
+per node, and the node reloads it when it changes. This needs no privileges, even to block one direction of a link or to
+make fdatasync fail.
 
-A cut link behaves as TCP does when packets are dropped: what was sent waits and arrives late, nothing is reset, and a
-new connection does not come about. Every pair of nodes has one connection, so it is gated where it was opened.
+A partitioned link behaves like TCP with dropped packets: sent data is delayed, nothing is reset, and new connections
+hang. Each pair of nodes shares one connection, so both directions are blocked on the node that opened it.
 """
 
 from __future__ import annotations
@@ -51,24 +51,24 @@ POLL_INTERVAL_S = 0.01
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InjectedFaults:
-    """The faults of one node at one time; the default is a healthy world."""
+    """The faults currently injected into one node. The default is none."""
 
     cut_to: tuple[int, ...] = ()
-    """Peer ports: what this node sends there does not arrive until it is mended."""
+    """Peer ports to which sending is blocked."""
     cut_from: tuple[int, ...] = ()
-    """Peer ports: what is sent from there does not arrive here."""
+    """Peer ports from which receiving is blocked."""
     disk_full: bool = False
-    """Whatever needs new room fails with ENOSPC: longer files, new files. Bytes that are allocated can be written."""
+    """Creating or extending a file fails with ENOSPC. Allocated space can still be written."""
     sync_fails: bool = False
     """Every sync fails with EIO, after the write."""
     sync_delay_ms: int = 0
-    """Every sync takes so much longer."""
+    """Extra latency of every sync."""
     disk_hangs: bool = False
-    """No write or sync returns until it is mended."""
+    """Writes and syncs block until this is cleared."""
     wall_offset_ms: int = 0
-    """The wall clock is off by so much."""
+    """Offset added to the wall clock."""
     stall_ms: int = 0
-    """The event loop does nothing at all for so long, once for each new `stall_number`."""
+    """Time for which the event loop is blocked, once for each new `stall_number`."""
     stall_number: int = 0
 
     def as_json(self) -> str:
@@ -76,17 +76,17 @@ class InjectedFaults:
 
     @classmethod
     def from_json(cls, text: str) -> Self:
-        """Raises ValueError for anything that is no trouble."""
+        """Parse the output of `as_json`. Raise ValueError if `text` is invalid."""
         raw: Any = json.loads(text)
         known = {each.name for each in fields(cls)}
         if not isinstance(raw, dict) or not known.issuperset(raw):
-            raise ValueError(f"not a description of trouble: {text!r:.80}")
+            raise ValueError(f"invalid fault description: {text!r:.80}")
         values: dict[str, Any] = {name: tuple(each) if isinstance(each, list) else each for name, each in raw.items()}
         return cls(**values)
 
 
 def write_faults(path: Path, faults: InjectedFaults) -> None:
-    """Replace the file at once, so that a reader sees the old or the new one."""
+    """Replace the faults file atomically."""
     path.parent.mkdir(parents=True, exist_ok=True)
     temporary = path.with_suffix(".tmp")
     temporary.write_text(faults.as_json())
@@ -94,7 +94,7 @@ def write_faults(path: Path, faults: InjectedFaults) -> None:
 
 
 def read_faults(path: Path) -> InjectedFaults:
-    """The trouble in a file; no file, no trouble."""
+    """Read a faults file. A missing file means no faults."""
     try:
         return InjectedFaults.from_json(path.read_text())
     except FileNotFoundError:
@@ -102,7 +102,7 @@ def read_faults(path: Path) -> InjectedFaults:
 
 
 class FaultState:
-    """The trouble as it is now."""
+    """The current faults, reloaded from a file."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -111,22 +111,22 @@ class FaultState:
         self._changed = trio.Event()
 
     async def until_it_is(self, faults: InjectedFaults) -> None:
-        """Return when the file has been read that says exactly this."""
+        """Wait until exactly these faults have been loaded."""
         while self.now != faults:
             await self._changed.wait()
 
     async def until(self, healed: str) -> None:
-        """Return when the named field of the trouble is false again."""
+        """Wait until the `InjectedFaults` field named `healed` is false."""
         while getattr(self.now, healed):
             await self._changed.wait()
 
     async def until_reachable(self, port: int, *, sending: bool, receiving: bool) -> None:
-        """Return when nothing is cut between this node and the peer port, in the directions asked for."""
+        """Wait until the link to the peer port is open in the given directions."""
         while (sending and port in self.now.cut_to) or (receiving and port in self.now.cut_from):
             await self._changed.wait()
 
     async def watch(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Read the file whenever it has changed, until cancelled."""
+        """Reload the file whenever it changes, until cancelled."""
         task_status.started()
         while True:
             await trio.sleep(POLL_INTERVAL_S)
@@ -152,33 +152,33 @@ class FaultState:
 
 
 class FaultyClock:
-    """A wall clock that may be off."""
+    """A wall clock with an injected offset."""
 
-    def __init__(self, clock: Clock, world: FaultState) -> None:
+    def __init__(self, clock: Clock, state: FaultState) -> None:
         self._clock = clock
-        self._world = world
+        self._state = state
 
     def wall_ms(self) -> int:
-        return self._clock.wall_ms() + self._world.now.wall_offset_ms
+        return self._clock.wall_ms() + self._state.now.wall_offset_ms
 
 
 class _GatedStream:
-    """A connection to a peer. What is received while the way is cut is kept back, what is sent waits."""
+    """A connection to a peer that holds back data in each partitioned direction."""
 
-    def __init__(self, inner: Stream, port: int, world: FaultState) -> None:
+    def __init__(self, inner: Stream, port: int, state: FaultState) -> None:
         self._inner = inner
         self._port = port
-        self._world = world
+        self._state = state
         self.peer: str = getattr(inner, "peer", "")
         self.local: str = getattr(inner, "local", "")
 
     async def receive_some(self, max_bytes: int) -> bytes:
         data = await self._inner.receive_some(max_bytes)
-        await self._world.until_reachable(self._port, sending=False, receiving=True)
+        await self._state.until_reachable(self._port, sending=False, receiving=True)
         return data
 
     async def send_all(self, data: bytes) -> None:
-        await self._world.until_reachable(self._port, sending=True, receiving=False)
+        await self._state.until_reachable(self._port, sending=True, receiving=False)
         await self._inner.send_all(data)
 
     async def aclose(self) -> None:
@@ -186,25 +186,25 @@ class _GatedStream:
 
 
 class FaultyNetwork:
-    """The network, with gates in the connections that this node opens."""
+    """A network whose outgoing connections can be partitioned."""
 
-    def __init__(self, network: Network, world: FaultState) -> None:
+    def __init__(self, network: Network, state: FaultState) -> None:
         self._network = network
-        self._world = world
+        self._state = state
 
     async def connect(self, host: str, port: int) -> Stream:
-        await self._world.until_reachable(port, sending=True, receiving=True)
-        return _GatedStream(await self._network.connect(host, port), port, self._world)
+        await self._state.until_reachable(port, sending=True, receiving=True)
+        return _GatedStream(await self._network.connect(host, port), port, self._state)
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
         await self._network.serve(handler, host, port, task_status=task_status)
 
 
 class _FaultyFile:
-    def __init__(self, inner: File, path: Path, world: FaultState) -> None:
+    def __init__(self, inner: File, path: Path, state: FaultState) -> None:
         self._inner = inner
         self._path = path
-        self._world = world
+        self._state = state
         self._size = path.stat().st_size
 
     async def write(self, at: int, parts: Sequence[bytes], *, sync: bool) -> None:
@@ -214,7 +214,7 @@ class _FaultyFile:
             await self._inner.write(at, parts, sync=False)
         else:
             await self._before_sync()
-            await self._inner.write(at, parts, sync=not self._world.now.sync_fails)
+            await self._inner.write(at, parts, sync=not self._state.now.sync_fails)
             self._check_sync()
         self._size = max(self._size, end)
 
@@ -236,34 +236,34 @@ class _FaultyFile:
         await self._inner.aclose()
 
     async def _before(self, grows_to: int = 0) -> None:
-        with trio.CancelScope(shield=True):  # a disk call that has begun outlives cancellation
-            await self._world.until("disk_hangs")
-        if self._world.now.disk_full and grows_to > self._size:
+        with trio.CancelScope(shield=True):  # a disk operation in progress cannot be cancelled
+            await self._state.until("disk_hangs")
+        if self._state.now.disk_full and grows_to > self._size:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(self._path))
 
     async def _before_sync(self) -> None:
-        if self._world.now.sync_delay_ms:
+        if self._state.now.sync_delay_ms:
             with trio.CancelScope(shield=True):
-                await trio.sleep(self._world.now.sync_delay_ms / 1000)
+                await trio.sleep(self._state.now.sync_delay_ms / 1000)
 
     def _check_sync(self) -> None:
-        if self._world.now.sync_fails:
+        if self._state.now.sync_fails:
             raise OSError(errno.EIO, os.strerror(errno.EIO), str(self._path))
 
 
 class FaultyFiles:
-    """A store's files on a disk in trouble."""
+    """A file system with injected disk faults."""
 
-    def __init__(self, inner: FileSystem, root: Path, world: FaultState) -> None:
+    def __init__(self, inner: FileSystem, root: Path, state: FaultState) -> None:
         self._inner = inner
         self._root = root
-        self._world = world
+        self._state = state
 
     async def open(self, path: str, *, create: bool = False) -> File:
         full = self._root / path
-        if self._world.now.disk_full and create and not full.exists():
+        if self._state.now.disk_full and create and not full.exists():
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), str(full))
-        return _FaultyFile(await self._inner.open(path, create=create), full, self._world)
+        return _FaultyFile(await self._inner.open(path, create=create), full, self._state)
 
     async def listdir(self, path: str) -> list[str]:
         return await self._inner.listdir(path)
@@ -282,7 +282,7 @@ class FaultyFiles:
 
     async def space(self) -> tuple[int, int]:
         free, total = await self._inner.space()
-        return (0 if self._world.now.disk_full else free), total
+        return (0 if self._state.now.disk_full else free), total
 
     async def offload(self, work: Callable[[], T]) -> T:
         return await offload(self._inner, work)
@@ -290,27 +290,26 @@ class FaultyFiles:
 
 @asynccontextmanager
 async def surround(path: Path, env: Env) -> AsyncIterator[Env]:
-    """The same environment, in the trouble that the file names."""
-    world = FaultState(path)
+    """Yield a copy of `env` that injects the faults in the file at `path`."""
+    state = FaultState(path)
 
     @asynccontextmanager
     async def open_fs(root: str) -> AsyncIterator[FileSystem]:
         async with env.open_fs(root) as files:
-            yield FaultyFiles(files, Path(root), world)
+            yield FaultyFiles(files, Path(root), state)
 
     async with trio.open_nursery() as nursery:
-        await nursery.start(world.watch)
+        await nursery.start(state.watch)
         yield replace(
             env,
-            clock=FaultyClock(env.clock, world),
-            network=FaultyNetwork(env.network, world),
+            clock=FaultyClock(env.clock, state),
+            network=FaultyNetwork(env.network, state),
             open_fs=open_fs,
         )
         nursery.cancel_scope.cancel()
 
 
 def main() -> None:
-    """Entry point of the process."""
     path = Path(sys.argv[1])
     broker_main(sys.argv[2:], surround=partial(surround, path))
 

@@ -1,4 +1,4 @@
-"""Fixtures for pytest, there as soon as trimq is installed."""
+"""pytest fixtures. Installing trimq registers them as a plugin."""
 
 from __future__ import annotations
 
@@ -21,43 +21,46 @@ __all__ = ["mq", "mq_app", "mq_cluster"]
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
-        "trimq(disk=False, broker={}, raises=()): what the fixture `mq` stores on, fields of `BrokerConfig` for the"
-        " brokers of `mq` and `mq_cluster`, and the exception types that handlers may raise",
+        "trimq(disk=False, broker={}, raises=()): whether the `mq` fixture stores messages on disk, "
+        "`BrokerConfig` fields for `mq` and `mq_cluster`, and the exception types that handlers may raise",
     )
 
 
 _Failures = list[tuple[str, Exception]]
-"""Message ids and what their handlers raised."""
+"""Message ids, each with the exception that its handler raised."""
 _FAILURES = pytest.StashKey[_Failures]()
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_runtest_call(item: pytest.Item) -> None:
-    """Runs after a test function has passed, so that the test is reported as failed and not as a teardown error."""
+    """Raise handler errors right after a test passes, so that they count as a failure and not as a teardown error."""
     _raise_first(item.stash.get(_FAILURES, []))
 
 
 def _option(request: pytest.FixtureRequest, name: str, default: Any) -> Any:
-    """An argument of the test's closest marker."""
+    """Return an argument of the test's closest `trimq` marker."""
     marker = request.node.get_closest_marker("trimq")
     given = marker.kwargs if marker is not None else {}
     if (marker is not None and marker.args) or given.keys() - {"disk", "broker", "raises"}:
-        raise pytest.UsageError("@pytest.mark.trimq takes disk=, broker= and raises=")
+        raise pytest.UsageError("@pytest.mark.trimq accepts only disk=, broker= and raises=")
     return given.get(name, default)
 
 
 @contextmanager
 def _failing_on_handler_errors(request: pytest.FixtureRequest) -> Iterator[None]:
-    """A message's block swallows exceptions and retries the message, which would let a broken test pass.
+    """Fail the test if a message handler raises.
 
-    A test that then processes the retry is testing retries, so that exception is expected. A failed assert never is.
+    `async with message` swallows exceptions and retries the message, which would let a broken test pass. If the retry
+    succeeds, the test is assumed to be testing retries and the exception is ignored, unless it is an AssertionError.
     """
     from trimq.client.callbacks import failure_observers
 
     raises = _option(request, "raises", ())
     expected = raises if isinstance(raises, tuple) else (raises,)
     if not all(isinstance(each, type) and issubclass(each, BaseException) for each in expected):
-        raise pytest.UsageError(f"@pytest.mark.trimq: raises= takes an exception type or a tuple of them: {raises!r}")
+        raise pytest.UsageError(
+            f"@pytest.mark.trimq: raises= must be an exception type or a tuple of them, got {raises!r}"
+        )
     failures: _Failures = request.node.stash.setdefault(_FAILURES, [])
 
     def observe(message_id: str, error: Exception | None) -> None:
@@ -79,15 +82,16 @@ def _raise_first(failures: _Failures) -> None:
         _, error = failures[0]
         failures.clear()
         error.add_note(
-            "Raised in a handler or a message's block, which handed the message back and went on, or in a transaction"
-            f" check. If it is expected, mark the test with @pytest.mark.trimq(raises={type(error).__name__})."
+            "This exception was raised in a handler, an `async with message` block or a transaction check, where "
+            "trimq caught it. If it is expected, mark the test with "
+            f"@pytest.mark.trimq(raises={type(error).__name__})."
         )
         raise error
 
 
 @pytest.fixture
 def mq(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerThread]:
-    """An empty broker for this test, on a real port and in memory: `trimq.connect(mq.namesrv)`."""
+    """An empty in-memory broker for this test, on a real port. Connect with `trimq.connect(mq.namesrv)`."""
     from broker.config import BrokerConfig
     from trimq.standalone import BrokerThread
 
@@ -100,7 +104,10 @@ def mq(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory)
 
 @pytest.fixture
 def mq_app(mq: BrokerThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[App], Service]]:
-    """Runs an `App` against `mq` until the test ends: `service = mq_app(app)`, then `service.send(topic, body)`."""
+    """A function that runs an `App` against `mq` until the test ends.
+
+    Call `service = mq_app(app)`, then `service.send(topic, body)`.
+    """
     from trimq.testing.service import open_service
 
     monkeypatch.setenv("NAMESRV_ADDR", mq.namesrv)  # for clients that handlers open themselves
@@ -110,7 +117,7 @@ def mq_app(mq: BrokerThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callab
 
 @pytest.fixture
 def mq_cluster(request: pytest.FixtureRequest) -> Iterator[ClusterThread]:
-    """Three replicas on real ports, to break: `mq_cluster.kill("leader")`, `partition("leader")`, `heal()`."""
+    """A three-node cluster on real ports, with `kill("leader")`, `partition("leader")` and `heal()`."""
     from trimq.testing.cluster import ClusterThread
 
     settings = _option(request, "broker", None) or {}

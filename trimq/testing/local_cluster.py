@@ -1,16 +1,16 @@
-"""A cluster of real processes on this machine: one name server, three broker nodes, state in one folder.
+"""A cluster of real processes on this machine: a name server and, by default, three broker nodes.
 
-`trimq cluster`, the drills and the tests of applications all use `LocalCluster`. The folder is the truth:
-`cluster.json` holds the ports, the command lines and the pids, so that every later command, in any other process,
-finds the cluster again. Processes run detached and survive the one that started them.
+`trimq cluster`, the drills and application tests all use `LocalCluster`. All state is in one directory. Its
+`cluster.json` records the ports, settings and pids, so that later commands can find the cluster from any process. The
+processes are detached and outlive their parent.
 
-**Ports** all follow from one base port, which keeps several clusters side by side on a machine: with base N the name
-server has N (and N+4 for WebSocket), the peers of node i have N+10+i, and the replica of group j on node i has
-N+100+20*(nodes*j+i) with the usual offsets above it (HA +1, WebSocket +4, metrics +8). All of it lies within N..N+1000,
-and all of it is tried before the start.
+**Ports** are derived from one base port, so that several clusters can share a machine. With base N, the name server
+uses N (N+4 for WebSocket), and node i has the peer port N+10+i. The replica of group j on node i uses
+N+100+20*(nodes*j+i), plus the usual offsets (HA +1, WebSocket +4, metrics +8). All ports are within N..N+1000, and are
+checked when the cluster is created.
 
-**Signals** reach only the cluster's own processes. A pid from a state file may be somebody else's by now, so each
-process is started with a token in its environment, and a signal goes out only to a process that still carries it.
+**Signals** are sent only to the cluster's own processes. A recorded pid may have been reused, so each process is
+started with a token in its environment, and is signalled only if it has that token.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ from trimq.testing.namespaces import Namespaces
 
 DEFAULT_BASE_PORT = 9876
 BLOCK_PORTS = 1000
-"""No cluster reaches further above its base port than this."""
+"""Maximum size of a cluster's port range."""
 
 _STRIDE = 20
 _OFFSETS = (0, 1, PORT_OFFSET, 8)
-"""Client, HA, WebSocket and metrics ports of one replica, from its client port."""
+"""Offsets of a replica's client, HA, WebSocket and metrics ports from its client port."""
 
 _TOKEN = "TRIMQ_CLUSTER_TOKEN"  # noqa: S105 - the name of a variable, not a secret
 
 _CLAIMS_KEPT = 4
 _CLAIM_PORTS = 200
-"""One lock stands for so many ports."""
+"""Number of ports that one lock covers."""
 _claims: list[list[int]] = []
 _children: dict[int, tuple[subprocess.Popen[bytes], str]] = {}
-"""Our own, by pid, each with its token."""
+"""The children of this process and their tokens, by pid."""
 
 STATE_FILE = "cluster.json"
 _VERSION = 1
@@ -65,7 +65,7 @@ _SHARED = (
     "tls.server.keyPath",
     "tls.server.mode",
 )
-"""Keys that name server and brokers have in common."""
+"""Configuration keys that apply to the name server as well as the brokers."""
 _SEGMENT_BYTES = 64 * 1024 * 1024
 _LOOPBACK = "127.0.0.1"
 
@@ -83,15 +83,15 @@ class Layout:
         return self.base_port
 
     def peer(self, node: int) -> int:
-        """The Raft peer port of a node, shared by all its replicas."""
+        """Return a node's Raft peer port, which all its replicas share."""
         return self.base_port + 10 + node
 
     def client(self, node: int, group: int) -> int:
-        """The port on which the replica of `group` on `node` serves clients."""
+        """Return the client port of the replica of `group` on `node`."""
         return self.base_port + 100 + _STRIDE * (self.nodes * group + node)
 
     def all_ports(self) -> Iterator[int]:
-        """Every port that the cluster may open."""
+        """Yield every port that the cluster may open."""
         yield self.namesrv
         yield self.namesrv + PORT_OFFSET
         for node in range(self.nodes):
@@ -103,7 +103,7 @@ class Layout:
 
 
 def taken_port(layout: Layout) -> int | None:
-    """The first port of the layout that something else holds, or None when all are free."""
+    """Return the first port of the layout that is in use, or None if all are free."""
     for port in layout.all_ports():
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -117,10 +117,10 @@ def taken_port(layout: Layout) -> int | None:
 
 
 def free_layout(*, nodes: int, groups: int, start: int = 12_000) -> Layout:
-    """A layout whose ports are all free now, below the ephemeral range: what `--base-port 0` means.
+    """Return a layout whose ports are all free, for `--base-port 0`.
 
-    Below that range no outgoing connection of anybody can take a port between this look and the start. Nor can a
-    cluster that is made at the same moment, by this process or another one: the block is claimed.
+    The ports are below the ephemeral range, so no outgoing connection can take one before the cluster starts. The block
+    is also locked against other clusters that are being created at the same time, in any process.
     """
     limit = first_ephemeral_port() - BLOCK_PORTS
     blocks = list(range(start, limit, _CLAIM_PORTS))
@@ -133,7 +133,10 @@ def free_layout(*, nodes: int, groups: int, start: int = 12_000) -> Layout:
 
 
 def _claim(ports: range) -> bool:
-    """Hold the UDP ports of these numbers, as a lock that ends with this process or with its next few claims."""
+    """Lock these port numbers by binding them for UDP, and return whether that succeeded.
+
+    The lock is released when this process exits, or after `_CLAIMS_KEPT` further claims.
+    """
     with ExitStack() as opened:
         locks = [opened.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in ports]
         try:
@@ -149,7 +152,7 @@ def _claim(ports: range) -> bool:
 
 
 def start(command: Sequence[str], *, token: str, log: Path, cwd: Path) -> int:
-    """Start a process that outlives us, its output appended to `log`. Returns its pid."""
+    """Start a detached process with its output appended to `log`, and return its pid."""
     with log.open("ab") as output:
         child = subprocess.Popen(  # noqa: S603 - our own command line, built from our own state
             list(command),
@@ -160,22 +163,22 @@ def start(command: Sequence[str], *, token: str, log: Path, cwd: Path) -> int:
             env={**os.environ, _TOKEN: token, "PYTHONUNBUFFERED": "1"},
             start_new_session=True,
         )
-    # Whoever called us may outlive the child: without this the dead child would stay a zombie and look alive.
+    # Keep the handle to reap the child. Otherwise it would become a zombie and appear to be alive.
     _children[child.pid] = child, token
     return child.pid
 
 
 def alive(pid: int, token: str) -> bool:
-    """Whether `pid` runs and is the process that was started with `token`."""
+    """Return whether `pid` is running and was started with `token`."""
     if (own := _children.get(pid)) is not None and own[1] == token:
-        # Nobody else's pid before it is polled. Its environment is not looked at: in the middle of exec, which a busy
-        # machine can stretch, a process has none yet.
+        # The pid of a child cannot be reused until it is reaped. Don't check its environment, which is empty during
+        # exec, and exec can be slow on a busy machine.
         return own[0].poll() is None
     return runs_with(pid, f"{_TOKEN}={token}")
 
 
 def send_signal(pid: int, token: str, number: signal.Signals) -> bool:
-    """Signal the process if it is still ours. False when it is gone."""
+    """Signal the process if it is running and has `token`. Return whether the signal was sent."""
     if not alive(pid, token):
         return False
     try:
@@ -186,8 +189,8 @@ def send_signal(pid: int, token: str, number: signal.Signals) -> bool:
 
 
 def wait_gone(pids: Sequence[tuple[int, str]], *, timeout_s: float) -> list[int]:
-    """Wait until none of (pid, token) is alive. Returns those that still are at the end."""
-    deadline = time.monotonic() + timeout_s  # noqa: TID251 - a process outside any loop: real time is what counts
+    """Wait for all (pid, token) processes to exit. Return the pids still running at the timeout."""
+    deadline = time.monotonic() + timeout_s  # noqa: TID251 - no event loop here, so real time applies
     while True:
         left = [pid for pid, token in pids if alive(pid, token)]
         if not left or time.monotonic() >= deadline:  # noqa: TID251
@@ -196,17 +199,17 @@ def wait_gone(pids: Sequence[tuple[int, str]], *, timeout_s: float) -> list[int]
 
 
 def node_names(count: int) -> list[str]:
-    """What the nodes of a cluster of this size are called."""
+    """Return the node names for a cluster of `count` nodes."""
     return [f"n{i}" for i in range(count)]
 
 
 class ClusterError(Exception):
-    """What went wrong with a local cluster and what to do about it, in one line."""
+    """An operation on a local cluster failed. The message is meant for the user."""
 
 
 @dataclass(slots=True)
 class LocalCluster:
-    """One local cluster, running or not. Made by `create` or found again by `load`."""
+    """A local cluster, running or stopped. Use `create` or `load` to get one."""
 
     directory: Path
     layout: Layout
@@ -216,19 +219,19 @@ class LocalCluster:
     flush: str
     token: str
     extra: dict[str, str] = field(default_factory=dict)
-    """Broker configuration keys written into every replica's file as they stand."""
+    """Extra broker settings, written verbatim to every replica's configuration file."""
     faulty: bool = False
-    """The nodes run in a world that breaks on command (`faults`)."""
+    """Whether the nodes support fault injection (see `faults`)."""
     hosts: dict[str, str] = field(default_factory=dict)
-    """Process name to the address it is reached at; loopback for those not named."""
+    """The address of each process, by name. The default is loopback."""
     namespaces: Namespaces | None = None
-    """Where the nodes run, if each has a network of its own. Lasts as long as who made it; not part of the state."""
+    """The nodes' network namespaces, if any. Not saved, because they end with the process that created them."""
     pids: dict[str, int] = field(default_factory=dict)
-    """Process name (`namesrv` or a node) to pid, for what was started and not yet stopped."""
+    """The pid of each process (`namesrv` or a node) that has been started and not stopped."""
     notices: tuple[str, ...] = ()
-    """After `create`: warnings about `extra`, such as unknown keys."""
+    """Warnings about `extra`, such as unknown keys. Set by `create`."""
 
-    # --- made and found -------------------------------------------------------------------------------------------
+    # --- creating and loading -------------------------------------------------------------------------------------
 
     @classmethod
     def create(
@@ -244,9 +247,9 @@ class LocalCluster:
         faulty: bool = False,
         namespaces: Namespaces | None = None,
     ) -> LocalCluster:
-        """Write the configuration of a new cluster. `base_port` 0 finds a free block.
+        """Write the configuration of a new cluster, without starting it. `base_port=0` picks free ports.
 
-        Raises ClusterError when a port is taken or a setting is invalid; nothing is started.
+        Raises ClusterError if a port is in use or a setting is invalid.
         """
         if base_port == 0:
             layout = free_layout(nodes=nodes, groups=groups)
@@ -255,8 +258,8 @@ class LocalCluster:
             taken = taken_port(layout)
             if taken is not None:
                 raise ClusterError(
-                    f"port {taken} is in use; stop what holds it, or choose another block with --base-port "
-                    "(0 finds a free one)"
+                    f"port {taken} is in use; stop the process that uses it, or choose other ports with "
+                    "--base-port (0 picks free ones)"
                 )
         cluster = cls(
             directory=directory.resolve(),
@@ -281,14 +284,14 @@ class LocalCluster:
 
     @classmethod
     def load(cls, directory: Path) -> LocalCluster:
-        """The cluster whose state stands in `directory`. Raises ClusterError when there is none."""
+        """Load the cluster in `directory`. Raise ClusterError if there is none or its state is unreadable."""
         path = directory / STATE_FILE
         try:
             state: dict[str, Any] = json.loads(path.read_text())
         except FileNotFoundError:
             raise ClusterError(f"no cluster in {directory}: start one with `trimq cluster up`") from None
         except (OSError, ValueError) as error:
-            raise ClusterError(f"{path} cannot be read ({error}); `trimq cluster wipe` deletes the cluster") from error
+            raise ClusterError(f"cannot read {path} ({error}); `trimq cluster wipe` deletes the cluster") from error
         if state.get("version") != _VERSION:
             raise ClusterError(
                 f"{path} was written by another version of trimq; `trimq cluster wipe` deletes the cluster"
@@ -308,7 +311,7 @@ class LocalCluster:
         )
 
     def save(self) -> None:
-        """Write the state file, whole or not at all."""
+        """Write the state file atomically."""
         state = {
             "version": _VERSION,
             "namesrv": self.namesrv_address,
@@ -330,7 +333,7 @@ class LocalCluster:
     # --- addresses ------------------------------------------------------------------------------------------------
 
     def host(self, process: str) -> str:
-        """The address at which `namesrv` or a node is reached."""
+        """Return the IP address of `namesrv` or a node."""
         return self.hosts.get(process, _LOOPBACK)
 
     @property
@@ -339,11 +342,11 @@ class LocalCluster:
 
     @property
     def websocket_address(self) -> str:
-        """The name server's WebSocket gateway, as `trimq.connect` takes it."""
+        """The URL of the name server's WebSocket gateway, for `trimq.connect`."""
         return f"{SCHEME}{self.host('namesrv')}:{self.layout.namesrv + PORT_OFFSET}"
 
     def client_address(self, node: str, group: str) -> str:
-        """Where the replica of `group` on `node` serves clients."""
+        """Return the client address of the replica of `group` on `node`."""
         return f"{self.host(node)}:{self.layout.client(self.nodes.index(node), self.groups.index(group))}"
 
     # --- configuration --------------------------------------------------------------------------------------------
@@ -361,12 +364,12 @@ class LocalCluster:
         return self.directory / "trouble" / f"{node}.json"
 
     def faults(self, node: str, faults: InjectedFaults) -> None:
-        """Inject faults around a node; an empty `InjectedFaults()` heals it. Needs a cluster made with `faulty`."""
-        assert self.faulty, "the nodes of this cluster live in the plain world"
+        """Set the faults injected into a node. `InjectedFaults()` clears them. Requires `faulty=True`."""
+        assert self.faulty, "the cluster was not created with faulty=True"
         write_faults(self.faults_path(self.check_process(node)), faults)
 
     def write_configuration(self) -> None:
-        """One file per replica, in RocketMQ's own keys."""
+        """Write a configuration file for the name server and for each replica, using RocketMQ's keys."""
         for folder in ("conf", "logs", "store"):
             (self.directory / folder).mkdir(parents=True, exist_ok=True)
         kv_path = self.directory / "store" / "namesrv" / "kvConfig.json"
@@ -380,7 +383,7 @@ class LocalCluster:
                 self.configuration_path(node, group).write_text(text)
 
     def _settings(self, i: int, j: int) -> dict[str, str]:
-        """The replica of group j on node i."""
+        """Return the settings of the replica of group j on node i."""
         node, group = self.nodes[i], self.groups[j]
         return {
             "brokerClusterName": "DefaultCluster",
@@ -408,13 +411,13 @@ class LocalCluster:
         }
 
     def _slave_settings(self, i: int, j: int) -> dict[str, str]:
-        """Group j's master is on node j, its slaves on the nodes after it; a node's replicas share a peer port."""
+        """Return master-slave settings. Group j has its master on node j, and a node's replicas share a peer port."""
         broker_id = (i - j) % len(self.nodes)
         role = "SLAVE" if broker_id else "SYNC_MASTER" if self.strategy == "sync" else "ASYNC_MASTER"
         return {"brokerId": str(broker_id), "brokerRole": role, "haListenPort": str(self.layout.peer(i))}
 
     def command(self, process: str) -> list[str]:
-        """The command line of `namesrv` or of a node."""
+        """Return the command line of `namesrv` or a node."""
         if process == "namesrv":
             path = str(self.directory / "conf" / "namesrv.conf")
             return [sys.executable, "-m", "trimq.servers", "namesrv", "-p", str(self.layout.namesrv), "-c", path]
@@ -426,19 +429,21 @@ class LocalCluster:
         if self.namespaces:
             return self.namespaces.prefix(process) + command
         if process in self.hosts:
-            raise ClusterError(f"the network namespace of {process} ended with its drill; start another cluster")
+            raise ClusterError(
+                f"the network namespace of {process} was removed when its drill ended; start another cluster"
+            )
         return command
 
     # --- processes ------------------------------------------------------------------------------------------------
 
     @property
     def processes(self) -> list[str]:
-        """Every process of the cluster, in start order."""
+        """The names of all processes, in start order."""
         return ["namesrv", *self.nodes]
 
     def check_process(self, name: str) -> str:
         if name not in self.processes:
-            raise ClusterError(f"no process {name!r} here; there are {', '.join(self.processes)}")
+            raise ClusterError(f"unknown process {name!r}; the cluster has {', '.join(self.processes)}")
         return name
 
     def running(self, process: str) -> bool:
@@ -446,7 +451,7 @@ class LocalCluster:
         return pid is not None and alive(pid, self.token)
 
     def start(self, *names: str) -> None:
-        """Start the named processes (all when none is named) that do not run yet."""
+        """Start the named processes (default: all), skipping those already running."""
         for name in names or self.processes:
             self.check_process(name)
             if self.running(name):
@@ -465,19 +470,19 @@ class LocalCluster:
             raise ClusterError(f"{name} is not running")
 
     def kill(self, *names: str) -> None:
-        """kill -9, and wait until the processes are gone."""
+        """Kill the named processes with SIGKILL, and wait for them to exit."""
         for name in names:
             self.signal(name, signal.SIGKILL)
         self.await_gone(*names)
 
     def await_gone(self, *names: str) -> None:
-        """Wait until processes that were signalled are gone. Raises ClusterError when they stay."""
+        """Wait for signalled processes to exit. Raise ClusterError if any is still running after 10 s."""
         left = self._reap(names, timeout_s=_TERM_GRACE_S)
         if left:
-            raise ClusterError(f"{', '.join(left)} did not end")
+            raise ClusterError(f"{', '.join(left)} did not exit")
 
     def stop(self, *names: str, grace_s: float = _TERM_GRACE_S) -> None:
-        """End processes in good order (SIGTERM); after the grace they are killed. Those that do not run are skipped."""
+        """Stop the named processes (default: all) with SIGTERM, and kill any still running after `grace_s`."""
         running = [name for name in names or reversed(self.processes) if self.running(self.check_process(name))]
         for name in running:
             send_signal(self.pids[name], self.token, signal.SIGCONT)
@@ -486,7 +491,7 @@ class LocalCluster:
             send_signal(self.pids[name], self.token, signal.SIGKILL)
         left = self._reap(running, timeout_s=_TERM_GRACE_S)
         if left:
-            raise ClusterError(f"{', '.join(left)} did not end even when killed")
+            raise ClusterError(f"{', '.join(left)} did not exit after SIGKILL")
         for name in running:
             self.pids.pop(name, None)
         self.save()
@@ -503,7 +508,7 @@ class LocalCluster:
         return [name for name in names if self.pids.get(name) in left]
 
     def last_words(self, process: str, *, lines: int = 15) -> str:
-        """The end of a process's log, for an error message."""
+        """Return the last lines of a process's log, for an error message."""
         try:
             text = self.log_path(process).read_text(errors="replace")
         except OSError:

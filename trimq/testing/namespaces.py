@@ -1,13 +1,12 @@
-"""A network namespace for each node of a local cluster, without privileges: links that the kernel itself cuts.
+"""Unprivileged network namespaces for the nodes of a local cluster, so that the kernel enforces partitions.
 
-The command that wants them begins again inside a user and a network namespace of its own (`enter`), where it may do
-what only root may do outside. There a bridge joins the nodes; each node's namespace is held by a process that sleeps
-until its stdin closes, so none outlives the command, however that ends. Name server and clients stay beside the bridge.
+The command re-executes itself in new user and network namespaces (`enter`), where it has root's capabilities. A bridge
+there connects the nodes. Each node's namespace is kept alive by a process that exits when its stdin closes, so no
+namespace outlives the command, even if it is killed. The name server and the clients stay in the bridge's namespace.
 
-A direction A→B is cut where a switch would lose it: in A's neighbour table B's address points to a hardware address
-that no machine has. The frames leave A and arrive nowhere; A is told nothing, and B→A is untouched. A blackhole route
-would not do: the kernel answers a local `connect` through it with EINVAL at once, which no lost packet ever does. All
-neighbours are permanent entries from the start, so no question by ARP mends or delays anything.
+To block A→B, A's neighbour table maps B's IP address to a MAC address that does not exist. A's frames are then silently
+lost, and B→A is unaffected. A blackhole route would not work, because a local `connect` through it fails immediately
+with EINVAL, unlike packet loss. All neighbour entries are permanent, so ARP never repairs or delays a link.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ __all__ = [
 ]
 
 Partitions = frozenset[tuple[str, str]]
-"""(from, to) of every direction that is cut, by the nodes' names."""
+"""The blocked links, as (from, to) node names."""
 
 OUTER_HOST = "10.0.0.254"
-"""Where name server and clients are. The network is ours alone, so its addresses cannot collide with anybody's."""
+"""The address of the name server and the clients. The network is private, so addresses cannot collide."""
 
 _INSIDE = "TRIMQ_INSIDE_NAMESPACES"
 _TOOLS = {"unshare": "util-linux", "nsenter": "util-linux", "ip": "iproute2"}
@@ -46,50 +45,50 @@ _NODES_MAX = 100
 
 
 class NamespaceError(Exception):
-    """What this machine does not have or does not allow, in one line."""
+    """Network namespaces are unavailable or not permitted on this machine."""
 
 
 def enter() -> None:
-    """Return inside namespaces of our own. Outside, the whole command begins again there, with the same pid.
+    """Re-execute the command in new namespaces, with the same pid. Return if that has already happened.
 
-    Raises NamespaceError when they cannot be had; nothing has happened then.
+    Raises NamespaceError, without side effects, if namespaces are unavailable.
     """
-    if os.environ.get(_INSIDE) == str(os.getpid()):  # not just set: a child of ours elsewhere inherits it
+    if os.environ.get(_INSIDE) == str(os.getpid()):  # compare pids, because children inherit it
         return
-    path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # where `ip` is, and not in every user's PATH
+    path = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"  # `ip` may not be on the user's PATH
     check_tools(path)
     environment = {**os.environ, "PATH": path}
     _ip_batch(["link add br0 type bridge", "link add v0 type veth peer name e0"], within=_OUTSIDE, env=environment)
     sys.stdout.flush()
     sys.stderr.flush()
     environment[_INSIDE] = str(os.getpid())
-    os.execvpe(_OUTSIDE[0], [*_OUTSIDE, sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606 - ourselves
+    os.execvpe(_OUTSIDE[0], [*_OUTSIDE, sys.executable, *sys.orig_argv[1:]], environment)  # noqa: S606 - re-executes this command
 
 
 def check_tools(path: str) -> None:
-    """Raises NamespaceError, which names what is not there, unless all that is needed stands in the search path."""
+    """Raise NamespaceError if a required tool is not on the search path."""
     for tool, package in _TOOLS.items():
         if shutil.which(tool, path=path) is None:
-            raise NamespaceError(f"no network namespaces: `{tool}` ({package}) is not installed")
+            raise NamespaceError(f"cannot create network namespaces: `{tool}` ({package}) is not installed")
 
 
 class Namespaces:
-    """The nodes' namespaces, and what is cut between them. Made by `open_namespaces`."""
+    """The nodes' namespaces and the partitions between them. Created by `open_namespaces`."""
 
     def __init__(self, holders: Mapping[str, int]) -> None:
         self._holders = holders
         self._partitions: Partitions = frozenset()
         self.hosts = {"namesrv": OUTER_HOST, **{node: _address(i) for i, node in enumerate(holders)}}
-        """Process name to the address it listens on."""
+        """The listening address of each process, by name."""
 
     def prefix(self, process: str) -> list[str]:
-        """What stands before the command line of a process; empty for the name server. It keeps the pid."""
+        """Return the command prefix that runs a node in its namespace, with the same pid. Empty for `namesrv`."""
         if process not in self._holders:
             return []
         return ["nsenter", f"--net=/proc/{self._holders[process]}/ns/net", "--"]
 
     async def cut(self, partitions: Iterable[tuple[str, str]]) -> None:
-        """Cut exactly these directions and mend all others; a few milliseconds. Cancelled, it is done or not begun."""
+        """Block exactly these links and heal all others. Takes a few milliseconds, and is atomic under cancellation."""
         await trio.to_thread.run_sync(self._partition, frozenset(partitions))
 
     def _partition(self, wanted: Partitions) -> None:
@@ -99,7 +98,7 @@ class Namespaces:
 
 
 def changes(before: Partitions, wanted: Partitions, nodes: Sequence[str]) -> dict[str, list[str]]:
-    """The lines for `ip -batch` in each node's namespace that lead from some cuts to others; none where none change."""
+    """Return the `ip -batch` lines that change the partitions from `before` to `wanted`, for each affected node."""
     reported: dict[str, list[str]] = {}
     for here, there in sorted(before ^ wanted):
         reported.setdefault(here, []).append(_neighbour(nodes.index(there), reached=(here, there) not in wanted))
@@ -108,11 +107,13 @@ def changes(before: Partitions, wanted: Partitions, nodes: Sequence[str]) -> dic
 
 @contextmanager
 def open_namespaces(nodes: Sequence[str]) -> Iterator[Namespaces]:
-    """Namespaces for these nodes, joined by a bridge, for as long as the block runs. Call `enter` before.
+    """Create a namespace for each node, connected by a bridge, for the duration of the block.
 
-    Raises NamespaceError when the kernel refuses.
+    Call `enter` first. Raises NamespaceError if the kernel refuses.
     """
-    assert os.environ.get(_INSIDE) == str(os.getpid()), "the bridge would be made in the machine's own network"
+    assert os.environ.get(_INSIDE) == str(os.getpid()), (
+        "call enter() first, or the bridge would be created in the host's network"
+    )
     assert len(nodes) <= _NODES_MAX
     with ExitStack() as stack:
         holders = {node: _hold(stack) for node in nodes}
@@ -126,14 +127,14 @@ def open_namespaces(nodes: Sequence[str]) -> Iterator[Namespaces]:
 
 def _hold(stack: ExitStack) -> int:
     """Start a process that holds a new network namespace until its stdin closes. Returns its pid."""
-    holder = stack.enter_context(  # on the way out its pipes are closed, and it is waited for
+    holder = stack.enter_context(  # on exit, closes the pipes and waits for the process
         subprocess.Popen(
             ["unshare", "--net", "--", "cat"],  # noqa: S607 - found by `enter`
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             bufsize=0,
-            start_new_session=True,  # Ctrl-C is for the drill, which needs its nodes until they are stopped
+            start_new_session=True,  # ignore Ctrl-C, so that the drill can stop its nodes first
         )
     )
     assert holder.stdin is not None
@@ -141,8 +142,8 @@ def _hold(stack: ExitStack) -> int:
     assert holder.stderr is not None
     with suppress(BrokenPipeError):
         holder.stdin.write(b"\n")
-    if holder.stdout.read(1) != b"\n":  # the echo says that `cat` runs, so the namespace is the new one
-        raise NamespaceError(f"no network namespace: {_first_line(holder.stderr.read())}")
+    if holder.stdout.read(1) != b"\n":  # the echo shows that `cat` is running in the new namespace
+        raise NamespaceError(f"cannot create a network namespace: {_first_line(holder.stderr.read())}")
     return holder.pid
 
 
@@ -160,10 +161,10 @@ def _inner_links(i: int, count: int) -> list[str]:
 
 
 def _remove_links(count: int) -> None:
-    """The namespaces end with their holders, a little later; the names are free again at once."""
+    """Delete the links, so that their names can be reused at once. The namespaces end later, with their holders."""
     lines = [*(f"link delete v{i}" for i in range(count)), "link delete br0"]
     for line in lines:
-        with suppress(NamespaceError):  # it had not been made
+        with suppress(NamespaceError):  # the link was never created
             _ip_batch([line])
 
 
@@ -181,18 +182,18 @@ def _hardware(i: int) -> str:
 
 
 def _ip_batch(lines: Sequence[str], *, within: Sequence[str] = (), env: Mapping[str, str] | None = None) -> None:
-    """Do all lines in one call of `ip`. Raises NamespaceError with the first refusal."""
+    """Run all lines in one `ip` process. Raise NamespaceError with the first error."""
     done = subprocess.run(  # noqa: S603 - our own lines
         [*within, "ip", "-batch", "-"],
         input="".join(f"{line}\n" for line in lines).encode(),
         capture_output=True,
         check=False,
         env=env,
-        start_new_session=True,  # Ctrl-C in the middle must not leave half of them
+        start_new_session=True,  # Ctrl-C must not interrupt the batch halfway
     )
     if done.returncode:
-        raise NamespaceError(f"no network namespaces: {_first_line(done.stderr)}")
+        raise NamespaceError(f"cannot set up network namespaces: {_first_line(done.stderr)}")
 
 
 def _first_line(output: bytes) -> str:
-    return (output.decode(errors="replace").strip().splitlines() or ["the kernel refuses them"])[0]
+    return (output.decode(errors="replace").strip().splitlines() or ["refused by the kernel"])[0]

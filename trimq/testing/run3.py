@@ -1,4 +1,4 @@
-"""`python -m trimq.testing.run3`: the earlier name of `trimq cluster`, with the defaults of `deploy/run3.sh`."""
+"""`python -m trimq.testing.run3`: an alias of `trimq cluster`, with the defaults of `deploy/run3.sh`."""
 
 import os
 import sys

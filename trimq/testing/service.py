@@ -1,4 +1,4 @@
-"""An `App` that runs in the background of a test; the fixture `mq_app` returns one."""
+"""Runs an `App` in the background of a test, for the `mq_app` fixture."""
 
 from __future__ import annotations
 
@@ -39,20 +39,23 @@ class Service:
         return blocking.Client(self._app.mq, self._portal)
 
     def send(self, topic: str, body: object, /, *, timeout: float = 30.0, **fields: Unpack[MessageFields]) -> Receipt:
-        """Send a message, and then `drain`."""
+        """Send a message, then wait until the application has processed everything (see `drain`)."""
         receipt = self.mq.send(topic, body, timeout=timeout, **fields)
         self.drain(timeout=timeout)
         return receipt
 
     def drain(self, *, timeout: float = 30.0) -> None:
-        """Wait until every message, including retries and handlers' results, is acknowledged or dead-lettered."""
+        """Wait until every message, including retries and handlers' results, is acknowledged or dead-lettered.
+
+        Raises TimeoutError after `timeout` seconds.
+        """
         try:
             self._portal.call(self._drain, timeout)
         except TimeoutError:
             raise TimeoutError(f"the application still has messages to process after {timeout:g} s") from None
 
     def messages(self, topic: str, type: Any = Received) -> list[Any]:
-        """All messages of a topic, oldest first; with `type`, their bodies decoded from JSON."""
+        """Return all messages of a topic, oldest first. With `type`, return their bodies decoded from JSON."""
         with self.mq.pull() as reader:
             try:
                 reader.queues(topic)
@@ -61,9 +64,9 @@ class Service:
             return [each if type is Received else each.json(type) for each in reader.iterate(topic)]
 
     def dead_letters(self, group: str) -> list[Buried]:
-        """The dead letters of one of the application's consumer groups."""
+        """Return the dead letters of one of the application's consumer groups."""
         if group not in self._app._groups:
-            raise LookupError(f"the application has no group {group!r}, only {', '.join(self._app._groups)}")
+            raise LookupError(f"the application has no consumer group {group!r}; it has {', '.join(self._app._groups)}")
         with self.mq.admin.dead_letters(group) as letters:
             return list(letters.read())
 
@@ -87,7 +90,7 @@ class Service:
     async def _is_idle(self, consumer: PopConsumer | PushConsumer) -> bool:
         mq = self._app.mq
         if isinstance(consumer, PushConsumer):
-            if consumer._options.broadcast:  # the brokers do not know its offsets
+            if consumer._options.broadcast:  # the brokers do not store its offsets
                 async with mq.pull() as reader:
                     return all([(await reader.bounds(queue))[1] <= at for queue, at in consumer.positions().items()])
             await consumer.commit()
@@ -96,7 +99,7 @@ class Service:
 
 @contextmanager
 def open_service(app: App, namesrv: str) -> Iterator[Service]:
-    """Run `app` against a broker, with its groups' limits of attempts but without their retry delays."""
+    """Run `app` against a broker. Its consumer groups keep their attempt limits, but retry after 10 ms."""
     policies = {
         name: replace(group.retry or RetryPolicy(), delays=[RETRY_DELAY_S]) for name, group in app._groups.items()
     }

@@ -1,7 +1,7 @@
-"""The status of every replica of a local cluster: the figures of `trimq cluster status` and of a drill's rounds.
+"""The status of every replica of a local cluster, for `trimq cluster status` and the drills.
 
-Each replica speaks only for itself (its role, its marks), so all are asked, at once, and their answers are joined;
-one that is dead or paused just does not answer in time.
+Each replica reports only its own role and log positions, so all are queried concurrently and the responses are merged.
+The request to a dead or paused replica fails or times out.
 """
 
 from __future__ import annotations
@@ -25,24 +25,24 @@ _RESPONSE_TIMEOUT_S = 3.0
 _POLL_S = 0.02
 _NOT_YET = ("down", "unknown", "unformed")
 _NOT_WELL = (*_NOT_YET, "damaged", "impaired", "failed")
-"""What a replica says in place of its role while it neither votes nor acknowledges."""
+"""States, reported in place of a role, in which a replica neither votes nor acknowledges."""
 
 
 @dataclass(slots=True)
 class ObservedGroup:
-    """One replica group, as its replicas describe themselves."""
+    """A replica group, as reported by its replicas."""
 
     name: str
     replicas: dict[str, dict[str, Any]] = field(default_factory=dict)
-    """Node to what it said: addr, pid, role, term, ready, last, commit, dispatched.
+    """The status of each node: addr, pid, role, term, ready, last, commit, dispatched.
 
-    A node that does not respond has role `down`, and `silent` if its process runs. One that refuses the request has
-    role `unknown` and the reason in `detail`.
+    A node that does not respond has role `down`, and `silent` if its process is running. A node that rejects the
+    request has role `unknown` and the reason in `detail`.
     """
 
     @property
     def leader(self) -> str | None:
-        """The ready leader of the newest term, or None."""
+        """The ready leader with the highest term, or None."""
         leading = [(r["term"], node) for node, r in self.replicas.items() if r["role"] == "leader" and r["ready"]]
         return max(leading)[1] if leading else None
 
@@ -52,11 +52,11 @@ class ObservedGroup:
 
     @property
     def in_sync(self) -> list[str]:
-        """Master-slave: the replicas that the master counts, itself included."""
+        """The master's in-sync replicas, including itself. Only for master-slave replication."""
         return list(self.replicas[self.leader].get("inSync", [])) if self.leader is not None else []
 
     def lag_bytes(self) -> int | None:
-        """How far the slowest replica's log is behind the leader's; None while one is not well or nobody leads."""
+        """Return the lag of the slowest replica, or None if there is no leader or a replica is unhealthy."""
         if self.leader is None or any(r["role"] in _NOT_WELL for r in self.replicas.values()):
             return None
         ends: list[int] = [int(r["lastPosition"]) for r in self.replicas.values()]
@@ -64,7 +64,7 @@ class ObservedGroup:
 
     @property
     def state(self) -> str:
-        """`healthy`, `unhealthy`, or `unknown` if the replicas that run do not all report their status."""
+        """`healthy`, `unhealthy`, or `unknown` if a running replica did not report its status."""
         roles = {replica["role"] for replica in self.replicas.values()}
         if "unknown" in roles or any(replica.get("silent") for replica in self.replicas.values()):
             return "unknown"
@@ -77,7 +77,7 @@ class ObservedGroup:
 async def observe(
     client: RemotingClient, cluster: LocalCluster, *, response_s: float = _RESPONSE_TIMEOUT_S
 ) -> dict[str, ObservedGroup]:
-    """The state of every group, in order. Never raises for a replica that does not answer."""
+    """Return the status of every replica group, in order. An unresponsive replica is reported as `down`."""
     groups = {name: ObservedGroup(name, {node: {} for node in cluster.nodes}) for name in cluster.groups}
 
     async def one(node: str, group: str) -> None:
@@ -103,14 +103,14 @@ async def observe(
 
 
 async def wait_ready(client: RemotingClient, cluster: LocalCluster, *, all_replicas: bool = False) -> None:
-    """Until every group has a ready leader (and, if asked, every replica answers). The caller sets the deadline.
+    """Wait until every replica group has a ready leader and, with `all_replicas`, every replica responds.
 
-    Raises ClusterError when a process of the cluster ended meanwhile, with its last words.
+    There is no timeout. Raises ClusterError, with the end of its log, if a process exits meanwhile.
     """
     while True:
         for name in cluster.processes:
             if name in cluster.pids and not cluster.running(name):
-                raise ClusterError(f"{name} ended:\n{cluster.last_words(name, lines=8)}")
+                raise ClusterError(f"{name} exited:\n{cluster.last_words(name, lines=8)}")
         groups = await observe(client, cluster)
         if all(
             g.leader is not None
@@ -123,7 +123,7 @@ async def wait_ready(client: RemotingClient, cluster: LocalCluster, *, all_repli
 
 
 def query(cluster: LocalCluster) -> dict[str, ObservedGroup]:
-    """`observe`, for a caller without an event loop."""
+    """Blocking version of `observe`."""
 
     async def main() -> dict[str, ObservedGroup]:
         async with open_remoting_client(AnyioNetwork(), **login_of(os.environ)) as client:
@@ -144,9 +144,9 @@ def name_server_responds(cluster: LocalCluster) -> bool:
 
 
 def wait_ready_blocking(cluster: LocalCluster, *, within_s: float = 30.0, all_replicas: bool = True) -> None:
-    """`wait_ready` for a caller without an event loop, of all replicas unless told otherwise.
+    """Blocking version of `wait_ready`, which by default waits for all replicas.
 
-    Raises ClusterError after `within_s`.
+    Raises ClusterError after `within_s` seconds.
     """
 
     async def main() -> None:
@@ -154,6 +154,6 @@ def wait_ready_blocking(cluster: LocalCluster, *, within_s: float = 30.0, all_re
             with trio.move_on_after(within_s) as scope:
                 await wait_ready(client, cluster, all_replicas=all_replicas)
             if scope.cancelled_caught:
-                raise ClusterError(f"no ready leader in every group within {within_s:.0f} s")
+                raise ClusterError(f"not every replica group became ready within {within_s:.0f} s")
 
     trio.run(main)

@@ -1,4 +1,4 @@
-"""Hides what is compiled from a process that finds this file first: trimq as it is where there is no compiler."""
+"""Hides the compiled modules from any process with this directory on its path, to benchmark pure Python trimq."""
 
 import sys
 

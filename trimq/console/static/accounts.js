@@ -1,13 +1,13 @@
 // Accounts, their rights, and the audit log.
 
-import { ask, typed } from './dialog.js';
+import { openDialog, typed } from './dialog.js';
 import { h } from './dom.js';
 import { act, line, logIn } from './live.js';
-import { address, ago, button, check, copyable, facts, field, go, heading, input, link, moment, note, nothing, placeholder, say, section, shell, unable } from './parts.js';
+import { address, ago, button, check, copyable, facts, field, go, heading, input, link, moment, note, nothing, placeholder, notify, section, shell, unable } from './parts.js';
 import { table } from './table.js';
 import { t } from './words.js';
 
-// A rule of the brokers in the words of `trimq account`.
+// Describe an ACL rule in the same words as `trimq account`.
 function right([resource, actions, allow, from]) {
   const [kind, name = ''] = resource.split(/:(.*)/);
   const words = { 'Topic Pub': t('send to {name}', { name }), 'Topic Sub': t('consume from {name}', { name }), 'Group Sub': t('consume as {name}', { name }), 'Cluster Get': t('monitor the cluster') };
@@ -24,17 +24,17 @@ const partly = (failed) => t('Some replica groups were not updated: {reason}', {
 
 async function change(action, all) {
   await act(action, all);
-  say(t('{name} is saved.', { name: all.name }));
+  notify(t('{name} was saved.', { name: all.name }));
 }
 
 const showSecret = (name, { secret, failed }) =>
-  ask({
+  openDialog({
     title: t('Secret of {name}', { name }),
     body: () => [h('p', {}, t('The secret is shown only once. Clients read it from TRIMQ_SECRET, and the name from TRIMQ_USER.')), copyable(secret), failed.length ? note('bad', partly(failed)) : null],
   });
 
 function add(first) {
-  ask({
+  openDialog({
     title: first ? t('Create the first account') : t('Create account'),
     button: t('Create'),
     danger: first,
@@ -73,17 +73,17 @@ function list(data) {
 }
 
 function one({ name, admin, enabled, secrets, rights, lacking }) {
-  const asking = (label, body, run, danger = false) => () => ask({ title: `${name}: ${label}`, button: label, danger, body: () => body, run });
-  const offer = (label, ...rest) => button(label, asking(label, ...rest));
+  const confirm = (label, body, run, danger = false) => () => openDialog({ title: `${name}: ${label}`, button: label, danger, body: () => body, run });
+  const offer = (label, ...rest) => button(label, confirm(label, ...rest));
   return [
     heading(link(address('accounts'), t('Accounts')), name,
       secrets.length > 1 ? offer(t('Revoke old secret'), [h('p', {}, t('Brokers refuse this if the old secret was used in the last hour.')), check('force', t('Revoke it anyway'))], (form) => change('finish_rotation', { name, ...form }), true) : null,
       secrets.length === 1 ? offer(t('Rotate secret'), h('p', {}, t('The old secret stays valid until you revoke it.')), async () => showSecret(name, await act('rotate', { name }))) : null,
       secrets.length ? null : unable(t('Rotate secret'), t('needs trimq brokers')),
-      offer(enabled ? t('Disable') : t('Enable'), h('p', {}, t('This applies immediately, also to open connections.')), () => change('enable_account', { name, on: enabled ? 'no' : 'yes' }), enabled),
+      offer(enabled ? t('Disable') : t('Enable'), h('p', {}, t('This applies immediately, including to open connections.')), () => change('enable_account', { name, on: enabled ? 'no' : 'yes' }), enabled),
       offer(t('Delete'), typed(name), async () => {
         await change('remove_account', { name });
-        say(t('{name} was deleted.', { name }));
+        notify(t('{name} was deleted.', { name }));
         go('accounts');
       }, true)),
     lacking.length ? note('warn', t('The account is missing in {names}.', { names: lacking.join(', ') })) : null,

@@ -17,7 +17,7 @@ function isJson({ body, binary, cut }) {
   }
 }
 
-// Only white space changes: parsing and printing would round long numbers.
+// Change only whitespace, because parsing and reprinting would round long numbers.
 function formatted(body) {
   const tokens = body.match(TOKEN);
   let depth = 0;

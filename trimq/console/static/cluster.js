@@ -29,7 +29,7 @@ const glances = ({ topics, groups, dead }) =>
     glance('groups', t('Lag by consumer group'), groups, 'lag', t('No lag.'), number, 'warn'),
     glance('dead', t('Open dead letters'), dead, 'open', t('None.'), number, 'bad'));
 
-// Shown instead while there is no consumer group, and then until the user leaves the page.
+// The first-steps guide replaces those cards if there is no consumer group, and stays until the user leaves the page.
 let guiding = false;
 window.addEventListener('hashchange', () => (guiding = false));
 

@@ -1,11 +1,11 @@
 // Dead letters by consumer group and by reason, and redriving them.
 
 import { bodyCell } from './body.js';
-import { ask, run } from './dialog.js';
+import { openDialog, run } from './dialog.js';
 import { h } from './dom.js';
 import { act } from './live.js';
 import { cause, clipped, messageKey, timeColumn } from './messages.js';
-import { address, ago, atLeast, button, changed, chip, download, facts, field, frame, groupLink, heading, largest, link, linkButton, measure, note, nothing, say, section, select, shell } from './parts.js';
+import { address, ago, atLeast, button, changed, chip, download, facts, field, frame, groupLink, heading, largest, link, linkButton, measure, note, nothing, notify, section, select, shell } from './parts.js';
 import { cursorButtons, table } from './table.js';
 import { count, number, t } from './words.js';
 
@@ -14,10 +14,10 @@ window.addEventListener('hashchange', () => selected.clear());
 
 const reasonText = (each) => cause(each) || t('no reason recorded');
 
-// `letters` are those selected; without any, all `open` ones, or those of one `reason`.
+// Redrive the selected `letters`. Without any, redrive all open dead letters, or those with one `reason`.
 function redrive(group, { letters = [], open = letters.length, reason }) {
   const editable = letters.length === 1 && !letters[0].binary && !letters[0].cut ? letters[0] : null;
-  ask({
+  openDialog({
     title: t('Redrive {letters}', { letters: count(open, 'dead letter') }),
     button: t('Redrive'),
     body: () => [
@@ -31,7 +31,7 @@ function redrive(group, { letters = [], open = letters.length, reason }) {
       if (editable && form.body === editable.body.replace(/\r\n?/g, '\n')) delete form.body; // a textarea changes line ends
       const done = await act('redrive', { group, letters: letters.map(messageKey).join(' '), reason: reason?.id, ...form });
       selected.clear();
-      say([
+      notify([
         t('{letters} redriven.', { letters: count(done.sent, 'dead letter') }),
         done.failed ? t('{n} could not be sent: {reason}', { n: number(done.failed), reason: done.reason }) : '',
         done.more ? t('More remain: redrive again.') : '',
@@ -65,7 +65,7 @@ const list = ({ rows, totals }) => [
 
 function reasons({ group, reasons: rows, totals }, at) {
   const name = (each) => {
-    if (each.id === null) return link(address('messages', '', { topic: `%DLQ%${group}`, order: 'oldest' }), t('other letters, not grouped'));
+    if (each.id === null) return link(address('messages', '', { topic: `%DLQ%${group}`, order: 'oldest' }), t('other dead letters, not grouped'));
     return h('a', { href: changed(at, { reason: each.id, cursor: '' }), 'aria-current': each.id === at.all.reason ? 'true' : null }, reasonText(each));
   };
   return table(t('Reasons'), [

@@ -2,14 +2,14 @@
 
 import { h } from './dom.js';
 import { act } from './live.js';
-import { button, field, frame, input, say } from './parts.js';
+import { button, field, frame, input, notify } from './parts.js';
 import { t } from './words.js';
 
 export const dialogs = { now: null };
 
 // Show {title, body(now), button, run(form, now)} until `run` succeeds. Optional: danger, opened(now), input(form, now),
 // blocked(now), and command(now) for the equivalent command line.
-export function ask(what) {
+export function openDialog(what) {
   dialogs.now = { state: {}, busy: false, error: '', ...what };
   dialogs.now.opened?.(dialogs.now);
   frame.redraw();
@@ -38,9 +38,9 @@ export function dialog() {
     frame.redraw();
   };
   const command = now.command?.(now);
-  return h('dialog', { key: now, 'aria-labelledby': 'asked', oncancel: close, onclose: () => dialogs.now === now && close() },
+  return h('dialog', { key: now, 'aria-labelledby': 'dialog-title', oncancel: close, onclose: () => dialogs.now === now && close() },
     h('form', { onsubmit: submit, oninput: (event) => now.input?.(Object.fromEntries(new FormData(event.currentTarget)), now) },
-      h('h2', { id: 'asked' }, now.title),
+      h('h2', { id: 'dialog-title' }, now.title),
       now.body(now),
       h('div.command', {}, command ? [h('small', {}, t('In a terminal')), command] : null),
       now.error ? h('p.note.bad', { role: 'alert' }, now.error) : null,
@@ -56,8 +56,8 @@ export const typed = (name) => field(t('Type {name} to confirm', { name }), inpu
 export async function run(name, all, done) {
   try {
     const result = await act(name, all);
-    say(typeof done === 'function' ? done(result) : done);
+    notify(typeof done === 'function' ? done(result) : done);
   } catch (error) {
-    say(error.message);
+    notify(error.message);
   }
 }

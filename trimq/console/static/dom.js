@@ -1,10 +1,10 @@
-// Describe what the page shall be, and change only what differs: focus, selection and scrolling survive live figures.
+// A minimal virtual DOM. Only differences are applied, so focus, selection and scroll position survive live updates.
 // Strings become text nodes and attributes, never markup.
 
 const SVG = 'http://www.w3.org/2000/svg';
 const PROPERTIES = new Set(['value', 'checked', 'selected', 'disabled', 'indeterminate']);
 
-// h('td.number', {title}, 'text', other elements ...); null and false are left out. `key` tells rows apart that move.
+// h('td.number', {title}, 'text', other elements ...); null and false are skipped. `key` identifies rows that move.
 export function h(name, props, ...kids) {
   const [tag, ...classes] = name.split('.');
   const all = { ...props };
@@ -18,13 +18,13 @@ const flat = (kids) => kids.flat(Infinity).filter((kid) => kid !== null && kid !
 const INVISIBLE = /[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u061c\u200b\u200e\u200f\u2028-\u202e\u2060\u2066-\u2069\ufeff]/g;
 const visible = (text) => String(text).replace(INVISIBLE, (each) => `\\u${each.charCodeAt(0).toString(16).padStart(4, '0')}`);
 
-// Make the children of an element what is described.
+// Update an element's children to match the description.
 export function draw(parent, ...kids) {
   const keyed = new Map();
   const wanted = new Set(flat(kids).map((kid) => kid.props?.key));
   for (const node of [...parent.childNodes].filter((each) => each.key !== undefined)) {
     if (wanted.has(node.key)) keyed.set(node.key, node);
-    else node.remove(); // now, or all that follow it would be moved, and lose the focus
+    else node.remove(); // remove it first, or its later siblings would be moved and lose focus
   }
   let at = parent.firstChild;
   for (const kid of flat(kids)) {
@@ -41,7 +41,7 @@ export function draw(parent, ...kids) {
     if (node?.localName !== kid.tag || node.key !== key) node = make(kid, parent);
     if (node === at) at = at.nextSibling;
     else parent.insertBefore(node, at);
-    dress(node, kid.props);
+    updateProps(node, kid.props);
     if (!kid.props.own) draw(node, kid.kids);
   }
   while (at) {
@@ -58,14 +58,14 @@ function make(kid, parent) {
   return node;
 }
 
-function dress(node, props) {
-  const before = node.dressed ?? {};
+function updateProps(node, props) {
+  const before = node.appliedProps ?? {};
   for (const name of Object.keys(before)) if (!(name in props)) put(node, name, null);
   for (const [name, value] of Object.entries(props)) {
     if (name === 'style') Object.entries(value).forEach(([key, each]) => node.style.setProperty(key, each));
     else if (value !== before[name]) put(node, name, value);
   }
-  node.dressed = props;
+  node.appliedProps = props;
 }
 
 function put(node, name, value) {

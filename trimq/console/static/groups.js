@@ -1,15 +1,15 @@
 // All consumer groups, and one group with its subscriptions, members and queues.
 
 import { charts, historyFeed } from './chart.js';
-import { ask, run, typed } from './dialog.js';
+import { openDialog, run, typed } from './dialog.js';
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, atLeast, button, chip, consumeLine, facts, field, filter, frame, go, groupLink, heading, input, largest, link, measure, none, note, nothing, optional, perSecond, say, section, shell, someLinks, sum, topicLink, unknown } from './parts.js';
+import { address, atLeast, button, chip, consumeLine, facts, field, filter, frame, go, groupLink, heading, input, largest, link, measure, none, note, nothing, optional, perSecond, notify, section, shell, someLinks, sum, topicLink, unknown } from './parts.js';
 import { reset } from './reset.js';
 import { table } from './table.js';
 import { count, finding, number, rate, span, t } from './words.js';
 
-// Consumers commit their offsets every few seconds, so a lag that young is no backlog.
+// Consumers commit their offsets every few seconds, so a lag this recent is not a backlog.
 const keepsUp = (group) => group.members && Date.now() - group.since < 20_000;
 const STEADY = 0.05;
 
@@ -27,21 +27,21 @@ function trend(group) {
 const retriesField = (value) => field(t('Maximum retries'), input('retries', { type: 'number', min: -1, max: 1000, value, required: true }), t('After this many retries, a message becomes a dead letter. -1 means no limit.'));
 const nameField = () => field(t('Name'), input('name', { required: true, maxlength: 120 }));
 
-const create = () => ask({
+const create = () => openDialog({
   title: t('Create consumer group'),
   button: t('Create'),
   body: () => [h('p', {}, t('The first consumer creates its group, unless automatic creation is disabled.')), nameField(), retriesField(16)],
   run: async (form) => go('groups', (await act('create_group', form)).name),
 });
 
-const edit = (name, retries) => ask({
+const edit = (name, retries) => openDialog({
   title: t('Edit {name}', { name }),
   button: t('Save'),
   body: () => retriesField(retries),
   run: (form) => act('create_group', { name, ...form }),
 });
 
-const clone = (group, retries) => ask({
+const clone = (group, retries) => openDialog({
   title: t('Clone {group}', { group }),
   button: t('Create'),
   body: () => [h('p', {}, t('The new group starts at the same offsets.')), nameField()],
@@ -51,7 +51,7 @@ const clone = (group, retries) => ask({
   },
 });
 
-const remove = (name, members) => ask({
+const remove = (name, members) => openDialog({
   title: t('Delete {name}', { name }),
   button: t('Delete'),
   danger: true,
@@ -59,14 +59,14 @@ const remove = (name, members) => ask({
   command: () => shell('group delete {name}', { name }),
   run: async () => {
     await act('delete_group', { group: name });
-    say(t('{name} was deleted.', { name }));
+    notify(t('{name} was deleted.', { name }));
     go('groups');
   },
 });
 
 async function stack(group, client) {
   const text = await act('stack', { group, client }).catch((error) => error.message);
-  ask({ title: t('Stack traces of {client}', { client }), body: () => h('pre.text', { tabindex: 0 }, text || t('This client reports no stack traces. RocketMQ’s Java clients do.')) });
+  openDialog({ title: t('Stack traces of {client}', { client }), body: () => h('pre.text', { tabindex: 0 }, text || t('This client reports no stack traces. RocketMQ’s Java clients do.')) });
 }
 
 function producers({ producers: all }) {
@@ -87,7 +87,7 @@ function list(data, at) {
     filter(t('Filter by name'), at, { name: 'system', label: t('Show system groups') }),
     rows.length
       ? table(t('Consumer groups'), [
-          [t('Group'), (each) => [groupLink(each.name), ' ', each.enabled ? null : chip('warn', t('paused')), each.warnings.length ? chip('bad', t('misses messages'), each.warnings.join('; ')) : null], { class: 'name', by: 'name' }],
+          [t('Group'), (each) => [groupLink(each.name), ' ', each.enabled ? null : chip('warn', t('paused')), each.warnings.length ? chip('bad', t('missing messages'), each.warnings.join('; ')) : null], { class: 'name', by: 'name' }],
           [t('Lag'), (each) => measure(each.lag, most, atLeast(each.lag), 'warn'), { right: true, by: 'lag', total: measure(0, 1, atLeast(totals.lag), 'blank') }],
           [t('Trend'), trend, { right: true, wide: 1, class: 'line', by: 'trend' }],
           [t('Time lag'), lagAge, { right: true, class: 'line', by: 'age' }],
@@ -143,7 +143,7 @@ function one(data, at, { history }) {
   const { name, queues, members, settings } = data;
   const topics = [...new Set(queues.map((each) => each.topic).filter((each) => !each.startsWith('%')))];
   const summary = { ...data, members: members.length };
-  const toggle = () => run('enable', { group: name, on: settings.enabled ? 'no' : 'yes' }, settings.enabled ? t('{name} is paused.', { name }) : t('{name} is resumed.', { name }));
+  const toggle = () => run('enable', { group: name, on: settings.enabled ? 'no' : 'yes' }, settings.enabled ? t('{name} was paused.', { name }) : t('{name} was resumed.', { name }));
   return [
     heading(link(address('groups'), t('Consumer groups')), name,
       topics.length ? [button(t('Reset offsets'), () => reset(name, topics, false)), button(t('Skip backlog'), () => reset(name, topics, true))] : null,

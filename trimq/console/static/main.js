@@ -1,4 +1,4 @@
-// The frame around all pages. The URL selects a page, and the page names the feeds that fill it.
+// The layout and router. The URL selects a page, and the page lists the feeds that it needs.
 
 import { close, dialog, dialogs } from './dialog.js';
 import { draw, h } from './dom.js';
@@ -6,7 +6,7 @@ import { line, logIn, logOut, open, watch } from './live.js';
 import { chip, field, frame, go, heading, input, link, note, toast } from './parts.js';
 import { findingCount, status } from './status.js';
 import { resetTables } from './table.js';
-import { language, number, other, otherName, rate, span, speak, t } from './words.js';
+import { language, number, other, otherName, rate, span, setLanguage, t } from './words.js';
 import cluster from './cluster.js';
 import nodes from './nodes.js';
 import topics from './topics.js';
@@ -38,9 +38,9 @@ const HEALTH_MAX_AGE_MS = 60_000;
 const THEMES = ['', 'light', 'dark'];
 
 let at = { page: 'cluster', name: '', all: {} };
-let shown = { data: null, error: '', heard: 0 };
+let shown = { data: null, error: '', received: 0 };
 const common = {}; // the last readings of the feeds that every page watches: pulse, health and traffic
-let beside = {}; // those of the further feeds that this page names
+let beside = {}; // the last readings of the current page's additional feeds
 let leaves = [];
 
 function read() {
@@ -64,12 +64,12 @@ function turn() {
   if (dialogs.now) close();
   const feed = page().feed(at);
   const same = before.page === at.page && before.name === at.name && feed[0] === shown.feed;
-  shown = same ? { ...shown, old: true } : { data: null, error: '', heard: 0, feed: feed[0] };
+  shown = same ? { ...shown, old: true } : { data: null, error: '', received: 0, feed: feed[0] };
   if (!same) beside = {};
   leaves.forEach((leave) => leave());
   leaves = [
     watch(...feed, ({ data, error = '' }) => {
-      shown = error && !shown.old ? { ...shown, error } : { data, error, heard: Date.now(), feed: feed[0] };
+      shown = error && !shown.old ? { ...shown, error } : { data, error, received: Date.now(), feed: feed[0] };
       if (feed[0] === 'cluster') common.pulse = data;
       paintSoon();
     }),
@@ -88,7 +88,7 @@ const checked = () => (common.health && Date.now() - common.health.received > HE
 
 function terminal() {
   const command = page().command(at, shown.data);
-  const since = Math.floor((Date.now() - shown.heard) / 1000);
+  const since = Math.floor((Date.now() - shown.received) / 1000);
   return h('footer.terminal', { key: 'terminal' },
     command ? [h('span.soft', {}, t('In a terminal')), command] : null,
     shown.data ? h('small', {}, since ? t('updated {span} ago', { span: span(1000 * since) }) : t('updated just now')) : null);
@@ -120,7 +120,7 @@ function nextTheme() {
 }
 
 function top() {
-  const look = { '': t('Theme: system'), light: t('Theme: light'), dark: t('Theme: dark') }[theme()];
+  const label = { '': t('Theme: system'), light: t('Theme: light'), dark: t('Theme: dark') }[theme()];
   return h('header.top', {},
     h('a.skip', { href: '#content', onclick: (event) => { event.preventDefault(); document.getElementById('content').focus(); } }, t('Skip to content')),
     h('a.brand', { href: '#/cluster' }, h('img', { src: 'icon.svg', alt: '', width: 22, height: 22 }), 'trimq'),
@@ -129,22 +129,22 @@ function top() {
     h('form.search', { role: 'search', 'aria-label': t('Search'), onsubmit: (event) => { event.preventDefault(); const text = new FormData(event.currentTarget).get('text').trim(); if (text) go('search', '', { q: text }); } },
       h('input', { type: 'search', name: 'text', id: 'search', 'aria-label': t('Search for a topic, consumer group or message ID'), placeholder: t('Search  /') })),
     h('div.switches', {},
-      h('button', { type: 'button', onclick: () => speak(other), lang: other }, otherName),
-      h('button.theme', { type: 'button', onclick: nextTheme, title: look, 'aria-label': look }, { '': '◐', light: '○', dark: '●' }[theme()]),
+      h('button', { type: 'button', onclick: () => setLanguage(other), lang: other }, otherName),
+      h('button.theme', { type: 'button', onclick: nextTheme, title: label, 'aria-label': label }, { '': '◐', light: '○', dark: '●' }[theme()]),
       line.hello?.login && line.state === 'open' ? h('button', { type: 'button', onclick: logOut }, t('Log out')) : null));
 }
 
 const navigation = () => h('nav', { 'aria-label': t('Pages') }, Object.entries(PAGES).map(([name, each]) => h('a', { href: `#/${name}`, 'aria-current': name === at.page ? 'page' : null }, h('svg', { viewBox: '0 0 16 16', 'aria-hidden': 'true' }, h('path', { d: ICONS[name] })), each.title({}), name === 'health' && checked()?.findings.length ? h('span.badge', {}, number(checked().findings.length)) : null)));
 
-const overdue = () => shown.heard > 0 && Date.now() - shown.heard >= LATE * (page().every ?? 5000) + 2000;
-const age = () => (overdue() ? note('warn', t('This data is {span} old.', { span: span(Date.now() - shown.heard) })) : null);
+const overdue = () => shown.received > 0 && Date.now() - shown.received >= LATE * (page().every ?? 5000) + 2000;
+const age = () => (overdue() ? note('warn', t('This data is {span} old.', { span: span(Date.now() - shown.received) })) : null);
 
 function content() {
   if (line.state === 'refused')
     return [h('h1', {}, t('This console accepts local browsers only')), h('p', {}, t('The cluster has no accounts, so every user would be an admin. Open the console on its own machine, or create an account:')), h('p', {}, h('code', {}, 'trimq account create root --admin'))];
   if (line.state === 'login') return login();
   if (line.state === 'lost' && !shown.data)
-    return [h('h1', {}, t('The console does not respond')), h('p', {}, t('It has stopped, or it does not allow {origin}; in that case start it with --origin {origin}. This page retries every second.', { origin: location.origin }))];
+    return [h('h1', {}, t('The console is not responding')), h('p', {}, t('It has stopped, or it does not allow {origin}; in that case start it with --origin {origin}. This page retries every second.', { origin: location.origin }))];
   const foreign = common.pulse?.groups.length > 0 && common.pulse.groups.every((each) => !each.ours);
   const stale = Boolean(shown.error) || line.state === 'lost' || overdue();
   frame.partial = Object.keys(shown.data?.silent ?? {}).length > 0;
@@ -180,19 +180,19 @@ function login() {
 }
 
 function paint() {
-  const told = toast.until > Date.now();
+  const visible = toast.until > Date.now();
   draw(document.body,
     top(),
     navigation(),
     h('main', { id: 'content', key: `${at.page}/${at.name}`, tabindex: -1, class: shown.old ? 'old' : null }, content()),
     line.state === 'open' ? terminal() : null,
-    h('div.toast', { key: 'toast', role: 'status', class: told ? 'told' : null }, told ? [toast.text, toast.link ? [' ', link(toast.link.to, toast.link.text)] : null] : null),
+    h('div.toast', { key: 'toast', role: 'status', class: visible ? 'visible' : null }, visible ? [toast.text, toast.link ? [' ', link(toast.link.to, toast.link.text)] : null] : null),
     dialog());
-  const asked = document.querySelector('dialog');
-  if (asked && !asked.open) asked.showModal();
+  const modal = document.querySelector('dialog');
+  if (modal && !modal.open) modal.showModal();
 }
 
-// Readings come in bursts during an election: a slow browser draws the newest only, a hidden one none.
+// Readings arrive in bursts during an election. A slow browser draws only the latest, and a hidden tab draws none.
 let requested = 0;
 function paintSoon() {
   requested ||= requestAnimationFrame(() => {
@@ -202,7 +202,7 @@ function paintSoon() {
 }
 
 frame.redraw = paint;
-line.told = paint;
+line.onChange = paint;
 document.addEventListener('keydown', (event) => {
   if (event.key === '/' && !/^(INPUT|TEXTAREA|SELECT)$/.test(document.activeElement.tagName) && !dialogs.now) {
     event.preventDefault();

@@ -1,10 +1,10 @@
 // Browse and search a topic's messages, and show one with its consumers and trace.
 
 import { bodyCell, bodyView } from './body.js';
-import { ask } from './dialog.js';
+import { openDialog } from './dialog.js';
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, atLeast, button, changed, consumeLine, facts, field, frame, go, groupLink, heading, input, link, linkButton, local, moment, note, nothing, perSecond, say, section, select, shell, topicLink, unlocal } from './parts.js';
+import { address, atLeast, button, changed, consumeLine, facts, field, frame, go, groupLink, heading, input, link, linkButton, local, moment, note, nothing, perSecond, notify, section, select, shell, topicLink, unlocal } from './parts.js';
 import { sendDialog } from './send.js';
 import { cursorButtons, table } from './table.js';
 import { count, number, size, span, t } from './words.js';
@@ -92,13 +92,13 @@ function track(each) {
   return h(`span.${level}`, {}, text, each.detail ? `: ${each.detail}` : '');
 }
 
-const redeliver = (message) => ask({
+const redeliver = (message) => openDialog({
   title: t('Redeliver'),
   button: t('Redeliver'),
   body: () => [h('p', {}, t('One member of the group processes this message now. Offsets do not change.')), field(t('Consumer group'), select('group', message.tracks.map((each) => [each.group])))],
   run: async (form) => {
     const done = await act('consume', { topic: message.topic, queue: message.queue, offset: message.offset, group: form.group });
-    say(`${done.by}: ${done.outcome} ${done.remark} (${span(done.took)})`);
+    notify(`${done.by}: ${done.outcome} ${done.remark} (${span(done.took)})`);
   },
 });
 

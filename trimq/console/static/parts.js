@@ -4,7 +4,7 @@ import { h } from './dom.js';
 import { line } from './live.js';
 import { fullTime, number, rate, span, t, time } from './words.js';
 
-// Set by main.js. `partial`: a part of the page's data is missing, so an empty list or a lag of 0 proves nothing.
+// Set by main.js. `partial` means that some data is missing, so an empty list or a lag of 0 is not reliable.
 export const frame = { redraw: () => {}, partial: false };
 
 // A URL holds a page's whole state: #/page/name?argument=value
@@ -38,7 +38,7 @@ export function ago(ms) {
   return h('time', timeProps(ms), passed > 0 ? t('{span} ago', { span: span(passed) }) : t('now'));
 }
 
-// Between milliseconds and the value of a datetime-local input.
+// Convert between milliseconds and the value of a datetime-local input.
 export const local = (ms) => (ms ? new Date(ms - new Date(ms).getTimezoneOffset() * 60_000).toISOString().slice(0, 19) : '');
 export const unlocal = (text) => (text ? new Date(text).getTime() : '');
 
@@ -75,7 +75,7 @@ export function filter(label, at, ...boxes) {
 
 // A short confirmation at the edge of the page.
 export const toast = { text: '', link: null, until: 0 };
-export function say(text, to = null) {
+export function notify(text, to = null) {
   Object.assign(toast, { text, link: to, until: Date.now() + 8000 });
   frame.redraw();
 }
@@ -84,7 +84,7 @@ export function say(text, to = null) {
 export function copyable(text) {
   const copy = (event) => {
     getSelection().selectAllChildren(event.currentTarget.previousSibling);
-    navigator.clipboard?.writeText(text).then(() => say(t('Copied')), () => {});
+    navigator.clipboard?.writeText(text).then(() => notify(t('Copied')), () => {});
   };
   return h('div.copyable', {}, h('code', {}, text), button(t('Copy'), copy));
 }

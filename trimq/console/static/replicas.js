@@ -1,9 +1,9 @@
 // Replica groups with the timelines of their roles and their last election.
 
-import { ask } from './dialog.js';
+import { openDialog } from './dialog.js';
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, button, field, link, optional, say, select, shell, unable } from './parts.js';
+import { address, button, field, link, optional, notify, select, shell, unable } from './parts.js';
 import { percent, size, span, t } from './words.js';
 
 const KINDS = {
@@ -48,7 +48,7 @@ function election(group, pause) {
 
 function transfer(group) {
   const others = group.replicas.filter((each) => each.alive && each.role !== 'leader' && !each.learner);
-  ask({
+  openDialog({
     title: t('Transfer leadership of {group}', { group: group.name }),
     button: t('Transfer'),
     body: () => [
@@ -58,7 +58,7 @@ function transfer(group) {
     command: () => shell('broker transfer {name}', group),
     run: async (form) => {
       await act('transfer', { group: group.name, node: form.node });
-      say(t('Leadership of {group} was transferred.', { group: group.name }));
+      notify(t('Leadership of {group} was transferred.', { group: group.name }));
     },
   });
 }

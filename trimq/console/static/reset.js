@@ -1,9 +1,9 @@
 // The dialog that resets a consumer group's offsets, with a preview.
 
-import { ask, typed } from './dialog.js';
+import { openDialog, typed } from './dialog.js';
 import { h } from './dom.js';
 import { act } from './live.js';
-import { field, frame, input, local, note, optional, say, select, shell, unlocal } from './parts.js';
+import { field, frame, input, local, note, optional, notify, select, shell, unlocal } from './parts.js';
 import { table } from './table.js';
 import { count, number, t } from './words.js';
 
@@ -24,7 +24,7 @@ function effect(preview) {
   ];
 }
 
-// `skip`: to the latest offset, without a choice.
+// With `skip`, the target is fixed to the latest offset.
 export function reset(group, topics, skip) {
   const update = async (form, now) => {
     const to = skip ? 'last' : form.to === 'time' ? unlocal(form.time) : form.to;
@@ -37,7 +37,7 @@ export function reset(group, topics, skip) {
   };
   const first = { to: 'time', time: local(Date.now() - 3_600_000), topic: topics[0] };
   const choice = (value, ...label) => h('label.check', {}, h('input', { type: 'radio', name: 'to', value, checked: value === first.to }), ...label);
-  ask({
+  openDialog({
     title: skip ? t('Skip the backlog of {group}', { group }) : t('Reset the offsets of {group}', { group }),
     button: skip ? t('Skip') : t('Reset'),
     danger: skip,
@@ -57,7 +57,7 @@ export function reset(group, topics, skip) {
     command: ({ state: { topic, to } }) => to && shell('group reset {group} {topic} --to {to}', { group, topic, to: typeof to === 'number' ? new Date(to).toISOString().replace('.000', '') : to }),
     run: async (form, { state: { topic, to } }) => {
       const done = await act('reset', { group, topic, to });
-      say(t('The offsets of {group} were reset in {queues}.', { group, queues: count(done.queues, 'queue') }));
+      notify(t('The offsets of {group} were reset in {queues}.', { group, queues: count(done.queues, 'queue') }));
     },
   });
 }

@@ -1,15 +1,15 @@
 // The dialog that sends a message.
 
-import { ask } from './dialog.js';
+import { openDialog } from './dialog.js';
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, field, input, say } from './parts.js';
+import { address, field, input, notify } from './parts.js';
 import { number, t } from './words.js';
 
 export const NAME_PATTERN = '[%\\|a-zA-Z0-9_\\-]+';
 
 export function sendDialog(topic = '', from = {}) {
-  ask({
+  openDialog({
     title: topic ? t('Send a message to {topic}', { topic }) : t('Send a message'),
     button: t('Send'),
     body: () => [
@@ -26,7 +26,7 @@ export function sendDialog(topic = '', from = {}) {
     run: async (form) => {
       const done = await act('send', { topic, ...form });
       const to = form.delay ? address('waiting') : address('messages', '', { topic: done.topic, queue: done.queue, offset: done.offset });
-      say(form.delay ? t('The message is scheduled.') : t('Stored in {queue} at offset {offset}.', { queue: done.queue, offset: number(done.offset) }), { to, text: t('View') });
+      notify(form.delay ? t('The message is scheduled.') : t('Stored in {queue} at offset {offset}.', { queue: done.queue, offset: number(done.offset) }), { to, text: t('View') });
     },
   });
 }

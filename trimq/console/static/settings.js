@@ -1,10 +1,10 @@
 // The brokers' configuration and statistics, and the export and import of definitions.
 
-import { ask, run } from './dialog.js';
+import { openDialog, run } from './dialog.js';
 import { h } from './dom.js';
 import { act } from './live.js';
 import { addressesOf } from './nodes.js';
-import { address, button, download, field, filter, frame, heading, input, link, linkButton, note, nothing, say, section, select, shell, tabs } from './parts.js';
+import { address, button, download, field, filter, frame, heading, input, link, linkButton, note, nothing, notify, section, select, shell, tabs } from './parts.js';
 import { table } from './table.js';
 import { count, language, number, t } from './words.js';
 
@@ -15,7 +15,7 @@ const explanation = (key) => (Object.hasOwn(REFERENCE, key) ? REFERENCE[key][lan
 
 function edit(key, value, foreign) {
   const { values } = REFERENCE[key];
-  ask({
+  openDialog({
     title: t('Edit {name}', { name: key }),
     button: t('Save'),
     body: () => [
@@ -32,7 +32,7 @@ function edit(key, value, foreign) {
     },
     run: async (form) => {
       const done = await act('set_config', { key, ...form });
-      say(t('{key} is now {value}.', { key: done.key, value: done.value || t('as in the configuration files') }));
+      notify(t('{key} is now {value}.', { key: done.key, value: done.value || t('as in the configuration files') }));
     },
   });
 }
@@ -54,7 +54,7 @@ async function readDefinitions(file) {
   return { topics, groups };
 }
 
-const load = () => ask({
+const load = () => openDialog({
   title: t('Import definitions'),
   button: t('Import'),
   blocked: (now) => !now.state.definitions,
@@ -70,7 +70,7 @@ const load = () => ask({
   run: async (form, { state: { definitions } }) => {
     for (const each of definitions.topics) await act('create_topic', { ...each, replace: 'yes' });
     for (const each of definitions.groups) await act('create_group', each);
-    say(t('{topics} and {groups} imported.', sizes(definitions)));
+    notify(t('{topics} and {groups} imported.', sizes(definitions)));
   },
 });
 

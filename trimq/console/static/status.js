@@ -5,13 +5,13 @@ import { count, finding, number, span, t } from './words.js';
 
 function replicaProblems(data) {
   const found = [];
-  if (data.trouble) found.push(['bad', t('No name server responds'), data.trouble]);
+  if (data.trouble) found.push(['bad', t('No name server is responding'), data.trouble]);
   else if (!data.groups.length) found.push(['bad', t('No broker is registered'), t('Start brokers with this name server in namesrvAddr.')]);
   const hidden = data.groups.filter((each) => each.hidden);
   if (hidden.length) found.push(['warn', t('The state of {groups} is unknown', { groups: hidden.map((each) => each.name).join(', ') }), hidden[0].replicas.find((each) => each.alive && each.detail)?.detail]);
   for (const group of data.groups.filter((each) => !each.ours))
     for (const each of group.replicas) if (!each.alive) found.push(['bad', t('{names} is down', { names: `${group.name} (${each.address})` }), each.detail]);
-  const outages = new Map(); // one entry for all replica groups that miss the same nodes
+  const outages = new Map(); // one entry for all replica groups with the same nodes down
   for (const group of data.groups.filter((each) => each.ours && !each.hidden)) {
     const voters = group.replicas.filter((each) => !each.learner);
     const down = voters.filter((each) => !each.alive);
@@ -21,13 +21,13 @@ function replicaProblems(data) {
     else if (down.length) {
       const last = voters.length - down.length - Math.floor(voters.length / 2) < 2;
       const key = `${names} ${last}`;
-      const all = outages.get(key) ?? { names, last, groups: [], gone: 0 };
+      const all = outages.get(key) ?? { names, several: down.length > 1, last, groups: [], gone: 0 };
       outages.set(key, { ...all, groups: [...all.groups, group.name], gone: Math.max(all.gone, ...down.map((each) => each.gone ?? 0)) });
     }
     for (const each of group.replicas) if (each.alive && each.detail) found.push(['warn', t('{node} of {group} is unhealthy', { node: each.node, group: group.name }), each.detail]);
   }
-  for (const { names, last, groups, gone } of outages.values())
-    found.push(['warn', last ? t('{names} is down: the next failure stops writes', { names }) : t('{names} is down', { names }), `${gone ? t('No response for {span}.', { span: span(gone) }) : t('No response since the console started.')} ${t('Affects {groups}.', { groups: groups.join(', ') })}`]);
+  for (const { names, several, last, groups, gone } of outages.values())
+    found.push(['warn', last ? t(several ? '{names} are down: the next failure stops writes' : '{names} is down: the next failure stops writes', { names }) : t(several ? '{names} are down' : '{names} is down', { names }), `${gone ? t('No response for {span}.', { span: span(gone) }) : t('No response since the console started.')} ${t('Affects {groups}.', { groups: groups.join(', ') })}`]);
   return found.sort((a, b) => (b[0] === 'bad') - (a[0] === 'bad'));
 }
 

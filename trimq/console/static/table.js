@@ -60,7 +60,7 @@ function pages({ page, size, total, turn }) {
   ];
 }
 
-// A cursor leads only onwards, so the way back is remembered: cursor → that of the page before.
+// Cursors only move forward, so remember the way back: cursor → the previous page's cursor.
 const trail = new Map();
 
 // Page buttons for a list that the server reads with a cursor. `here` is the cursor that shows this page again.

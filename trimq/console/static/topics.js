@@ -1,11 +1,11 @@
 // All topics, and one topic with its subscriptions, queues and retention.
 
 import { charts, historyFeed } from './chart.js';
-import { ask, typed } from './dialog.js';
+import { openDialog, typed } from './dialog.js';
 import { h } from './dom.js';
 import { lagAge, memberCount } from './groups.js';
 import { act } from './live.js';
-import { address, ago, atLeast, button, chip, consumeLine, facts, field, filter, go, groupLink, heading, input, largest, link, linkButton, measure, none, nothing, perSecond, say, section, select, shell, someLinks, sum, topicLink } from './parts.js';
+import { address, ago, atLeast, button, chip, consumeLine, facts, field, filter, go, groupLink, heading, input, largest, link, linkButton, measure, none, nothing, perSecond, notify, section, select, shell, someLinks, sum, topicLink } from './parts.js';
 import { NAME_PATTERN, sendDialog } from './send.js';
 import { table } from './table.js';
 import { count, number, span, t } from './words.js';
@@ -14,7 +14,7 @@ const TYPES = ['NORMAL', 'FIFO', 'DELAY', 'TRANSACTION', 'PRIORITY', 'LITE'];
 const permission = (perm) => ({ 6: t('read and write'), 4: t('read only'), 2: t('write only'), 0: t('closed') })[perm];
 
 function edit(name = '', was = {}) {
-  ask({
+  openDialog({
     title: name ? t('Edit {name}', { name }) : t('Create topic'),
     button: name ? t('Save') : t('Create'),
     body: () => [
@@ -26,14 +26,14 @@ function edit(name = '', was = {}) {
     ],
     run: async (form) => {
       const done = await act(name ? 'update_topic' : 'create_topic', { name, ...form });
-      say(t('{name} is saved.', done));
+      notify(t('{name} was saved.', done));
       go('topics', done.name);
     },
   });
 }
 
 function editRetention({ name, retention }) {
-  ask({
+  openDialog({
     title: t('Retention of {name}', { name }),
     button: t('Save'),
     danger: true,
@@ -45,25 +45,25 @@ function editRetention({ name, retention }) {
     command: () => shell('topic retention {name}', { name }),
     run: async (form) => {
       await act('set_retention', { name, ...form });
-      say(t('{name} is saved.', { name }));
+      notify(t('{name} was saved.', { name }));
     },
   });
 }
 
 async function remove(name) {
   const lost = await act('preview_delete_topic', { name }).catch((error) => ({ error: error.message }));
-  ask({
+  openDialog({
     title: t('Delete {name}', { name }),
     button: t('Delete'),
     danger: true,
     body: () => [
-      h('p', {}, lost.error ?? [t('This deletes {messages}.', { messages: count(lost.messages, 'message') }), ' ', lost.readers.length ? t('Subscribed groups: {names}.', { names: lost.readers.join(', ') }) : t('It has no subscriptions.')]),
+      h('p', {}, lost.error ?? [t('This deletes {messages}.', { messages: count(lost.messages, 'message') }), ' ', lost.readers.length ? t('Subscribed consumer groups: {names}.', { names: lost.readers.join(', ') }) : t('It has no subscriptions.')]),
       typed(name),
     ],
     command: () => shell('topic delete {name}', { name }),
     run: async () => {
       await act('delete_topic', { name });
-      say(t('{name} was deleted.', { name }));
+      notify(t('{name} was deleted.', { name }));
       go('topics');
     },
   });

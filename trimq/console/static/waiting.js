@@ -1,9 +1,9 @@
 // Messages that are not delivered yet: delayed messages, cron schedules and open transactions.
 
-import { ask } from './dialog.js';
+import { openDialog } from './dialog.js';
 import { h } from './dom.js';
 import { act } from './live.js';
-import { address, ago, button, field, heading, input, link, linkButton, moment, nothing, placeholder, say, shell, tabs, topicLink } from './parts.js';
+import { address, ago, button, field, heading, input, link, linkButton, moment, nothing, placeholder, notify, shell, tabs, topicLink } from './parts.js';
 import { NAME_PATTERN, sendDialog } from './send.js';
 import { table } from './table.js';
 import { number, size, span, t } from './words.js';
@@ -13,7 +13,7 @@ function due(each) {
   return left > 0 ? t('in {span}', { span: span(left) }) : h('span.warn', {}, t('now'));
 }
 
-const cancel = (message) => ask({
+const cancel = (message) => openDialog({
   title: t('Cancel this delayed message?'),
   button: t('Cancel delivery'),
   danger: true,
@@ -21,11 +21,11 @@ const cancel = (message) => ask({
   command: () => shell('message cancel {topic} {id}', message),
   run: async () => {
     await act('cancel_timer', { topic: message.topic, id: message.id });
-    say(t('The message was cancelled.'));
+    notify(t('The message was cancelled.'));
   },
 });
 
-const createSchedule = (topic) => ask({
+const createSchedule = (topic) => openDialog({
   title: t('Create schedule'),
   button: t('Create'),
   body: () => [
@@ -39,11 +39,11 @@ const createSchedule = (topic) => ask({
   ],
   run: async (form) => {
     await act('create_schedule', form);
-    say(t('{name} is saved.', form));
+    notify(t('{name} was saved.', form));
   },
 });
 
-const deleteSchedule = (schedule) => ask({
+const deleteSchedule = (schedule) => openDialog({
   title: t('Delete {name}', schedule),
   button: t('Delete'),
   danger: true,
@@ -51,7 +51,7 @@ const deleteSchedule = (schedule) => ask({
   command: () => shell('schedule delete {topic} {name}', schedule),
   run: async () => {
     await act('delete_schedule', { topic: schedule.topic, name: schedule.name });
-    say(t('{name} was deleted.', schedule));
+    notify(t('{name} was deleted.', schedule));
   },
 });
 

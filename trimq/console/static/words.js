@@ -1,4 +1,4 @@
-// Words and figures in the reader's language. The English text is the key; zh.json has the Chinese one.
+// Translation and number formatting. The English text is the key, and zh.json has the Chinese translation.
 
 const LANGUAGES = { en: 'English', zh: '中文' };
 const saved = localStorage.getItem('trimq.language');
@@ -8,7 +8,7 @@ export const otherName = LANGUAGES[other];
 const [chinese, findings] = await Promise.all(['zh.json', 'findings.zh.json'].map(async (name) => (language === 'zh' ? (await fetch(name)).json() : {})));
 document.documentElement.lang = language === 'zh' ? 'zh-CN' : 'en';
 
-export function speak(which) {
+export function setLanguage(which) {
   localStorage.setItem('trimq.language', which);
   location.reload();
 }
@@ -16,7 +16,7 @@ export function speak(which) {
 const fill = (text, values) => text.replace(/\{(\w+)\}/g, (all, name) => values[name] ?? all);
 export const t = (text, values = {}) => fill(chinese[text] ?? text, values);
 
-// The doctor's sentences come with their names filled in. The longest pattern that fits translates one; others stay English.
+// The doctor's findings arrive already formatted. The longest matching pattern translates each, or it stays in English.
 const patterns = Object.entries(findings)
   .sort(([a], [b]) => b.length - a.length)
   .map(([english, text]) => [new RegExp(`^${english.replace(/[.*+?^$()|[\]\\]/g, '\\$&').replace(/\{(\w+)\}/g, '(?<$1>.*?)')}$`), text]);
@@ -34,7 +34,7 @@ const AGES = [[1, 'ms'], [1_000, 's'], [60_000, 'min'], [3_600_000, 'h'], [86_40
 export const number = (value) => whole.format(value);
 export const brief = new Intl.NumberFormat(locale, { notation: 'compact' }).format;
 
-// Of one thing, or of several: count(3, 'message') is '3 messages'.
+// Pluralize: count(3, 'message') is '3 messages'.
 export const count = (value, thing) => t(value === 1 ? `{n} ${thing}` : `{n} ${thing}s`, { n: number(value) });
 
 export function rate(value) {
@@ -42,7 +42,7 @@ export function rate(value) {
   return value < 0.05 ? '<0.1' : tenths.format(value);
 }
 
-// A time that passed, in its largest unit: 45 ms, 6.3 s, 4 min.
+// Format a duration in its largest unit: 45 ms, 6.3 s, 4 min.
 export function span(ms) {
   const [unit, name] = AGES.findLast(([each]) => ms >= each) ?? AGES[0];
   const value = ms / unit;
@@ -64,7 +64,7 @@ export const minute = new Intl.DateTimeFormat(locale, { hour: '2-digit', minute:
 const day = new Intl.DateTimeFormat(locale, { day: 'numeric', month: 'short' });
 const full = new Intl.DateTimeFormat(locale, { dateStyle: 'full', timeStyle: 'long' });
 
-// The time of day, with the day where it is another one.
+// Format the time of day, with the date unless it is today.
 export function time(ms, { fine = false } = {}) {
   const at = new Date(ms);
   const text = clock.format(at) + (fine ? `.${String(at.getMilliseconds()).padStart(3, '0')}` : '');

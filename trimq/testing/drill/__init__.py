@@ -1,8 +1,8 @@
-"""The failover drill: load a running cluster, break it on purpose, and say what was lost.
+"""The failover drill: put a running cluster under load, inject faults, and check that nothing was lost.
 
-`load` sends, consumes and reads everything back, and keeps the history of what its clients saw; `runner` breaks the
-cluster meanwhile and mends it; `verdict` judges the history (pure). The names of the faults are here, so that the
-command line can list them at once.
+`load` sends, consumes and reads back messages, and records what its clients observed. `runner` injects and repairs the
+faults. `validation` checks the recorded history. The faults are defined here, so that the command line can list them
+without importing the rest.
 """
 
 from __future__ import annotations
@@ -13,34 +13,34 @@ __all__ = ["FAULTS", "Fault"]
 
 
 class Fault(Enum):
-    """What a round does to its victim, the leader. All but `restart` are mended after 1-3 s."""
+    """The fault that each round injects into the leader. All except `restart` are repaired after 1-3 s."""
 
     KILL = "kill"
-    """kill -9, then started again."""
+    """kill -9, then a restart."""
     PAUSE = "pause"
-    """SIGSTOP, then SIGCONT: a leader that still believes."""
+    """SIGSTOP, then SIGCONT, which resumes a stale leader."""
     RESTART = "restart"
-    """kill -9 of all nodes at once, then all are started."""
+    """kill -9 of all nodes at once, then a restart of all."""
     PARTITION = "partition"
-    """Links between the nodes are cut, in a pattern that changes from round to round (`PATTERNS`)."""
+    """A partition between the nodes, in a different pattern each round (`PATTERNS`)."""
     KERNEL_PARTITION = "kernel-partition"
-    """The same patterns, cut by the kernel: each node has a network namespace of its own."""
+    """The same partitions, enforced by the kernel, with each node in its own network namespace."""
     DISK_FULL = "disk-full"
-    """Nothing new fits on the disk."""
+    """Creating or extending a file fails with ENOSPC."""
     DISK_ERROR = "disk-error"
     """fdatasync fails with EIO."""
     DISK_SLOW = "disk-slow"
     """Every fdatasync takes 200 ms longer."""
     DISK_HANG = "disk-hang"
-    """No write comes back."""
+    """Writes never return."""
     STALL = "stall"
-    """The event loop stands still for 1.5 s."""
+    """The event loop is blocked for 1.5 s."""
     CLOCK = "clock"
-    """The wall clock jumps by an hour, forwards and backwards in turn, and back again."""
+    """The wall clock jumps by an hour and later jumps back. The direction alternates between rounds."""
 
     @property
     def is_injected(self) -> bool:
-        """Whether it needs a troubled cluster."""
+        """Whether the fault needs brokers that run under `trimq.testing.faulty_broker`."""
         return self not in (Fault.KILL, Fault.PAUSE, Fault.RESTART, Fault.KERNEL_PARTITION)
 
 

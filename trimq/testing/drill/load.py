@@ -1,25 +1,21 @@
-"""The load of a drill: producers, probers and consumers, the final read, and the history of what they saw.
+"""The workload of a drill (producers, probers, consumers and a final read), and the history that it records.
 
-The history is the only thing that the verdict is based on.
+**Sends** have three outcomes: OK (acknowledged), FAILED (definitely not stored) and UNKNOWN (stored once or not at
+all). Treating UNKNOWN as FAILED would report false phantoms, and treating it as OK would report false losses. Each body
+contains the producer, a sequence number and a checksum, so it can be verified without any help from the broker.
 
-**A send** has three outcomes. OK: acknowledged. FAILED: surely not stored. UNKNOWN: the message may appear, once, or
-never. A checker that took UNKNOWN for FAILED would report phantoms, one that took it for OK would report losses. A
-message proves itself: its body carries producer, sequence and a checksum, so what is read back can be trusted without
-any bookkeeping at the broker.
+**Producers** are idempotent and send at a fixed rate, in an open loop: a message is sent when it is due, even if
+earlier ones are unacknowledged. A stall therefore shows the latency that users would see. Each producer has its own
+sequence, and each message goes to a fixed queue, so that ordering can be checked.
 
-**Producers** are idempotent and send at a fixed rate, in an open loop: a message is sent when its time has come,
-whether or not the ones before are acknowledged, so a stall shows as what users would feel. Each producer keeps its own
-sequence; a message goes to a fixed queue and never elsewhere, so order can be judged.
+**Probers**, one per replica group, send a message every 5 ms and record when it is acknowledged. Only probes that
+*started* after the fault count towards the failover time, because the victim may have acknowledged earlier ones.
 
-**A prober** per replica group sends one message each 5 ms and notes when the answer came. A probe counts for a failover
-only when it was *begun* after the blow: what the victim had answered before does not.
+**Consumers.** Three push consumers share one consumer group. Three more consumer groups only commit: they repeatedly
+commit the end of every queue. So offsets advance in four groups while leaders change. The committed offsets are polled
+with one request at a time per consumer group and queue, which orders the responses.
 
-**Consumers.** Three push consumers share one consumer group. Three further groups only commit: each takes the end of
-every queue as its offset again and again, which makes offsets move in four groups while leaders change. After every
-commit, and in between, the offset is asked for, one question at a time per group and queue, so that the answers have an
-order.
-
-**The final read** takes every queue from 0 to its end, through every node.
+**The final read** reads every queue from offset 0 to its end, from every node.
 """
 
 from __future__ import annotations
@@ -46,12 +42,12 @@ PRODUCERS = 8
 PROBE_EVERY_S = 0.005
 _TICK_S = 0.01
 SEND_DEADLINE_S = 30.0
-"""Given to the client as its default: a scope per message would cost more than the message."""
+"""Set as the client's default timeout, because a cancel scope per message would cost more than the send."""
 
 _PER_READ = 256
 _QUEUE_DEADLINE_S = 60.0
 _NO_PROGRESS_S = 60.0
-"""Not for a queue as a whole: a busy machine may take minutes for a long one, and a verdict must not hang on that."""
+"""Timeout between reads, not for a whole queue, which can take minutes on a busy machine."""
 
 CONSUMERS = 3
 COMMITTING_GROUPS = 3
@@ -69,7 +65,7 @@ class SendOutcome(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """One message, named by producer and sequence: unique within a drill."""
+    """The identity of a message, unique within a drill."""
 
     producer: int
     sequence: int
@@ -77,7 +73,7 @@ class Value:
 
 @dataclass(frozen=True, slots=True)
 class QueueId:
-    """One queue, with the replica group that it lives in."""
+    """A queue, including its replica group."""
 
     topic: str
     group: str
@@ -86,22 +82,22 @@ class QueueId:
 
 @dataclass(frozen=True, slots=True)
 class ReadBack:
-    """One record as it was read back."""
+    """A record returned by the final read."""
 
     offset: int
     value: Value | None
-    """None when the body does not prove itself: damaged or not ours."""
+    """None if the body is corrupt or was not sent by the drill."""
 
 
 def make_body(value: Value, size: int = BODY_BYTES) -> bytes:
-    """The body of a drill message, `size` bytes long."""
+    """Return a body of `size` bytes that encodes `value`."""
     filler = bytes(size - _HEAD.size)
     crc = zlib.crc32(b"%d/%d" % (value.producer, value.sequence))
     return _HEAD.pack(_MAGIC, value.producer, value.sequence, crc) + filler
 
 
 def read_body(body: bytes) -> Value | None:
-    """The value that a body claims and proves, or None."""
+    """Return the value encoded in `body`, or None if the body is invalid."""
     if len(body) < _HEAD.size:
         return None
     magic, producer, sequence, crc = _HEAD.unpack_from(body)
@@ -112,28 +108,28 @@ def read_body(body: bytes) -> Value | None:
 
 @dataclass(slots=True)
 class DrillHistory:
-    """Everything that happened, as the clients saw it."""
+    """Everything that the clients observed during a drill."""
 
     sends: dict[Value, tuple[QueueId, SendOutcome]] = field(default_factory=dict)
-    """Target and outcome of every send that was begun; UNKNOWN until it ends."""
+    """Target and outcome of every send. The outcome is UNKNOWN until the send completes."""
     reads: dict[tuple[str, QueueId], list[ReadBack]] = field(default_factory=lambda: defaultdict(list))
-    """(node, queue) to all its records from offset 0 to its end."""
+    """(node, queue) -> all records of the queue, from offset 0."""
     reported_offsets: dict[tuple[str, QueueId], list[int]] = field(default_factory=lambda: defaultdict(list))
-    """(consumer group, queue) to the committed offsets that the cluster told, in the order of the answers."""
+    """(consumer group, queue) -> the committed offsets that the cluster reported, in response order."""
     deliveries: dict[Value, int] = field(default_factory=dict)
-    """How often a value reached a consumer of the drill."""
+    """Number of times each value was delivered to a consumer."""
     slowest_send_s: float = 0.0
     client_errors: int = 0
     short: int = 0
-    """Sends that a master stored without the slaves it should have waited for."""
+    """Number of sends that a master stored without the required slaves."""
     acked_at: dict[Value, float] = field(default_factory=dict)
-    """When the acknowledgement came (`trio.current_time()`)."""
+    """The time of each acknowledgement (`trio.current_time()`)."""
     blows_at: list[float] = field(default_factory=list)
-    """When each round struck."""
+    """The time at which each round's fault was injected."""
     first_errors: list[str] = field(default_factory=list)
 
     def note_error(self, call: str, error: TrimqError) -> None:
-        """Count a call that failed, and keep the words of the first few."""
+        """Count a failed call, and keep the messages of the first few."""
         self.client_errors += 1
         if len(self.first_errors) < _ERRORS_KEPT:
             self.first_errors.append(f"{call}: {error}")
@@ -150,13 +146,13 @@ class DrillHistory:
         self.deliveries[value] = self.deliveries.get(value, 0) + 1
 
     def queues(self) -> Iterator[QueueId]:
-        """Every queue that was read back, once each."""
+        """Yield each queue that was read back, once."""
         yield from dict.fromkeys(queue for _, queue in self.reads)
 
 
 @dataclass(slots=True)
 class DrillProducer:
-    """One producer of the drill: a number, a sequence, and the queues it writes to in turn."""
+    """A producer that sends numbered messages to its queues, round-robin."""
 
     number: int
     producer: Producer
@@ -168,13 +164,13 @@ class DrillProducer:
     _begun: trio.Event = field(default_factory=trio.Event)
 
     async def busy(self) -> None:
-        """Return while a send is in flight."""
+        """Wait until a send is in flight."""
         if not self.in_flight:
             self._begun = trio.Event()
             await self._begun.wait()
 
     async def send_one(self) -> float | None:
-        """Send the next value; returns when the OK came (`trio.current_time()`), None for any other end."""
+        """Send the next value. Return the time of its acknowledgement, or None if it was not acknowledged."""
         value = Value(self.number, self.next_sequence)
         queue = self.queues[self.next_sequence % len(self.queues)]
         self.next_sequence += 1
@@ -195,7 +191,7 @@ class DrillProducer:
             if receipt.status is SendStatus.OK:
                 self.history.end(value, SendOutcome.OK, trio.current_time())
                 return trio.current_time()
-            self.history.short += 1  # stored in fewer places than asked: no acknowledgement in the promise's sense
+            self.history.short += 1  # stored on too few replicas to count as acknowledged
         finally:
             self.in_flight -= 1
             self.history.slowest_send_s = max(self.history.slowest_send_s, trio.current_time() - begun)
@@ -203,15 +199,15 @@ class DrillProducer:
 
 
 async def run_sender(sender: DrillProducer, rate: float, stop: trio.Event) -> None:
-    """Send `rate` messages a second until `stop`; returns when the last one has its outcome."""
+    """Send `rate` messages per second until `stop` is set, then wait for the sends in flight."""
     begun = trio.current_time()
     sent = 0
     async with trio.open_nursery() as nursery:
         while not stop.is_set():
             due = int((trio.current_time() - begun) * rate)
             while sent < due:
-                # The sequence is drawn inside the task, right before the message enters the producer: tasks
-                # that become runnable together start in any order.
+                # Tasks that become runnable together start in any order, so the sequence number is assigned inside the
+                # task, just before the message enters the producer.
                 nursery.start_soon(sender.send_one)
                 sent += 1
             await trio.sleep(_TICK_S)
@@ -219,18 +215,18 @@ async def run_sender(sender: DrillProducer, rate: float, stop: trio.Event) -> No
 
 @dataclass(slots=True)
 class Prober:
-    """Watches one replica group from a client's seat."""
+    """Measures the availability of one replica group, as a client sees it."""
 
     sender: DrillProducer
     waiting_since: float = 0.0
     recovered_at: float | None = None
     recovered: trio.Event = field(default_factory=trio.Event)
     longest_s: float = 0.0
-    """The longest stretch without an OK since `watch`."""
+    """The longest gap between acknowledgements since `watch` was called."""
     _last_ok: float = 0.0
 
     def watch(self, since: float) -> None:
-        """From now on look for the first OK of a probe begun after `since`."""
+        """Start watching for the first acknowledgement of a probe sent after `since`."""
         self.waiting_since, self.recovered_at, self.recovered = since, None, trio.Event()
         self.longest_s, self._last_ok = 0.0, since
 
@@ -245,7 +241,7 @@ class Prober:
             self.recovered.set()
 
     async def run(self, stop: trio.Event) -> None:
-        """One probe each 5 ms until `stop`, each in its own task: an unanswered one holds nothing up."""
+        """Send a probe every 5 ms until `stop` is set. Each has its own task, so a slow probe delays no other."""
         async with trio.open_nursery() as nursery:
             next_at = trio.current_time()
             while not stop.is_set():
@@ -255,7 +251,7 @@ class Prober:
 
 
 async def warm_up(client: Client, topic: str, groups: Sequence[str], queues: int) -> list[Queue]:
-    """Create the drill's topic in every group and return its queues, once all are on the name server."""
+    """Create the drill's topic in every replica group, and return its queues once all are in the route."""
     await client.admin.create_topic(topic, queues=queues, groups=list(groups))
     while True:
         route = await client.admin.route(topic)
@@ -272,9 +268,9 @@ async def read_everything(
     history: DrillHistory,
     nodes: Sequence[str] | None = None,
 ) -> None:
-    """Fill `history.reads`, through all nodes of the cluster unless told which still belong to it.
+    """Fill `history.reads` by reading every queue from each of `nodes` (default: all nodes).
 
-    A node that gives nothing more of a queue for a minute shows as lost messages.
+    If a node makes no progress on a queue for a minute, the unread messages count as lost.
     """
     async with client.pull() as consumer:
         ends: dict[Queue, int] = {}
@@ -307,7 +303,7 @@ async def read_everything(
 async def run_consumer(
     client: Client, topic: str, history: DrillHistory, *, task_status: trio.TaskStatus[None]
 ) -> None:
-    """One push consumer of the readers' group, until cancelled."""
+    """Run one push consumer of `READERS_GROUP` until cancelled."""
 
     async def note(message: Received) -> None:
         value = read_body(message.body)
@@ -320,7 +316,7 @@ async def run_consumer(
 
 
 async def watch_offsets(client: Client, queues: Sequence[Queue], history: DrillHistory, stop: trio.Event) -> None:
-    """Ask for, and move, the committed offsets of every group until `stop`."""
+    """Poll the committed offsets of every consumer group until `stop` is set, and advance those that only commit."""
     groups = [READERS_GROUP, *(f"drill-committer-{n}" for n in range(COMMITTING_GROUPS))]
     async with trio.open_nursery() as nursery:
         for name in groups:
@@ -339,7 +335,9 @@ async def _watch_group(
 
 
 async def _invoke(consumer: PullConsumer, group: str, queue: Queue, history: DrillHistory, *, moves: bool) -> None:
-    """One look at one offset, before that a commit if this group commits. Errors are counted, not judged."""
+    """Record a queue's committed offset, first committing its end if `moves`. Errors are counted, but are not
+    violations.
+    """
     try:
         if moves:
             _, end = await consumer.bounds(queue)

@@ -1,13 +1,14 @@
-"""One drill from start to verdict: a cluster, load, rounds of faults, a quiet time, the final read, the judgement.
+"""Runs a drill: starts the cluster and the load, injects a fault in each round, reads everything back and validates it.
+
 `trimq cluster drill` calls `run_drill`.
 
-The victim is chosen by role, not by name: the ready leader of the group whose turn it is. A fault is struck in two
-calls, `strike` and `repair`, so that the runner can note the moment of the blow itself: `strike` returns the reading of
-the clock taken just before the signal went out (for `restart`: before the last process was started again).
+The rounds cycle through the replica groups, and the victim is the group's ready leader. `strike` injects the fault and
+`repair` undoes it. `strike` returns the time just before the signal was sent (for `restart`, just before the last
+process was restarted), from which the failover time is measured.
 
-Signals need nothing but the process. `kernel-partition` needs nodes in network namespaces of their own
-(`trimq.testing.namespaces`). The other faults are *trouble* (`trimq.testing.faulty_broker`): they need a cluster
-whose nodes run with a disk, a network and a clock that fail on command, which the drill starts for itself.
+Signals work on any local cluster. `kernel-partition` needs each node in its own network namespace
+(`trimq.testing.namespaces`). The other faults need brokers with fault injection (`trimq.testing.faulty_broker`), so the
+drill starts a separate cluster for them.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ from trimq.testing.local_cluster import STATE_FILE, LocalCluster, node_names
 from trimq.testing.namespaces import NamespaceError, enter, open_namespaces
 from trimq.testing.status import wait_ready_blocking
 
-__all__ = ["PATTERNS", "Blow", "repair", "strike"]
+__all__ = ["PATTERNS", "Injection", "repair", "strike"]
 
 
 QUEUES_PER_GROUP = 4
@@ -64,10 +65,12 @@ _ROUND_DEADLINE_S = 120.0
 _QUIET_DEADLINE_S = 120.0
 _PROBER_NUMBER = 1000
 PATTERNS = ("leader cut off", "leader unheard", "leader deaf", "bridge", "flapping", "follower cut off")
-"""Partitions, in the order of the rounds.
+"""Partition patterns, in the order of the rounds.
 
-Unheard: nobody hears the leader, it hears everybody. Deaf: the other way round. Bridge: the leader and one follower do
-not reach each other, both reach the third node. Flapping: the leader is cut off and reached again four times a second.
+- leader unheard: the leader receives messages, but its own are dropped.
+- leader deaf: the reverse.
+- bridge: the leader and one follower cannot reach each other, but both reach the third node.
+- flapping: the leader is isolated and reconnected four times per second.
 """
 _BACK_AFTER_S = (1.0, 3.0)
 _FLAP_S = 0.125
@@ -78,12 +81,12 @@ _NODES = 3
 
 
 class _Invalid(Exception):
-    """The run proves nothing, and why."""
+    """The run is inconclusive. The message gives the reason."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Drill:
-    """The plan of a drill against a running cluster."""
+    """The parameters and state of a drill against a running cluster."""
 
     cluster: LocalCluster
     fault: Fault
@@ -94,15 +97,15 @@ class Drill:
     say: Callable[[str], None]
     """Called with one line of progress per round."""
     websocket: bool = False
-    """Load and readers come through the WebSocket gateways."""
+    """Whether producers and consumers connect through the WebSocket gateways."""
     history: DrillHistory = field(default_factory=DrillHistory)
     failovers_ms: list[float] = field(default_factory=list)
     stalls_ms: list[float] = field(default_factory=list)
-    """The longest stretch without an OK in each round, from a prober's seat."""
+    """The prober's longest gap between acknowledgements, for each round."""
     probers: dict[str, Prober] = field(default_factory=dict)
 
     async def run(self) -> DrillResult:
-        """Run it all. The cluster is up and healed afterwards, unless the verdict says that it never healed."""
+        """Run all rounds. The cluster is healthy afterwards, unless the result reports that it did not recover."""
         hit, invalid = 0, ""
         async with AsyncExitStack() as stack:
             remoting = await stack.enter_async_context(open_remoting_client(AnyioNetwork(), **login_of(os.environ)))
@@ -141,8 +144,8 @@ class Drill:
                 readers.cancel_scope.cancel()
             try:
                 await read_everything(clients[0], self.cluster, queues, self.history)
-            except TrimqError as error:  # nothing can be judged without it
-                invalid = f"{invalid or 'all rounds were hit'}; then what is stored could not be read: {error}"
+            except TrimqError as error:  # validation needs the final read
+                invalid = f"{invalid or 'all rounds completed'}; then the stored messages could not be read: {error}"
                 return DrillResult(rounds=self.rounds, rounds_hit=hit, invalid=invalid)
         result = validate(self.history)
         doubles = double_terms(self.cluster.log_path(node) for node in self.cluster.nodes)
@@ -155,7 +158,7 @@ class Drill:
         return result
 
     async def _open_senders(self, stack: AsyncExitStack, client: Client, queues: list[Queue]) -> list[DrillProducer]:
-        """Producers of the load, and a prober per group; each has sent one message, so its route is known."""
+        """Open the producers, and a prober per replica group. Each sends one message to load its route."""
         senders: list[DrillProducer] = []
         for number in range(PRODUCERS):
             producer = await stack.enter_async_context(client.producer(f"drill-{number}"))
@@ -171,32 +174,32 @@ class Drill:
     async def _round(self, remoting: RemotingClient, number: int) -> None:
         group = self.cluster.groups[number % len(self.cluster.groups)]
         leader = await self._settled(remoting, group)
-        await trio.sleep(self.rng.uniform(0.1, 0.6))  # not always the same moment after healing
+        await trio.sleep(self.rng.uniform(0.1, 0.6))  # vary the time since the last repair
         prober = self.probers[group]
-        await prober.sender.busy()  # hit in the middle of a write
-        blow: Blow = await strike(self.cluster, self.fault, leader, number)
-        self.history.blows_at.append(blow.at)
+        await prober.sender.busy()  # inject the fault during a write
+        injection: Injection = await strike(self.cluster, self.fault, leader, number)
+        self.history.blows_at.append(injection.at)
         prober.watch(trio.current_time())
         with trio.move_on_after(_ROUND_DEADLINE_S) as waiting:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(repair, self.cluster, self.fault, blow, self.rng)
+                nursery.start_soon(repair, self.cluster, self.fault, injection, self.rng)
                 if self.cluster.strategy != "raft" and self.fault is not Fault.RESTART:
-                    nursery.start_soon(self._promote, remoting, group, blow.nodes)
+                    nursery.start_soon(self._promote, remoting, group, injection.nodes)
                 await prober.recovered.wait()
         if waiting.cancelled_caught or prober.recovered_at is None:
             raise _Invalid(f"round {number + 1}: no progress in {group} within {_ROUND_DEADLINE_S:.0f} s")
-        took_ms = (prober.recovered_at - blow.at) * 1000
+        took_ms = (prober.recovered_at - injection.at) * 1000
         self.failovers_ms.append(took_ms)
         stall_ms = prober.longest_s * 1000
         self.stalls_ms.append(stall_ms)
-        what = " ".join(part for part in (self.fault.value, blow.detail and f"({blow.detail})") if part)
+        what = " ".join(part for part in (self.fault.value, injection.detail and f"({injection.detail})") if part)
         self.say(
-            f"round {number + 1}/{self.rounds}: {what} at {', '.join(blow.nodes)}, leader of {group}: next OK after"
-            f" {took_ms:.0f} ms, longest without {stall_ms:.0f} ms"
+            f"round {number + 1}/{self.rounds}: {what} at {', '.join(injection.nodes)}, leader of {group}: recovered "
+            f"in {took_ms:.0f} ms, longest stall {stall_ms:.0f} ms"
         )
 
     async def _promote(self, remoting: RemotingClient, group: str, down: tuple[str, ...]) -> None:
-        """What an operator does: the slave with the longest log is made master, else the next (`async`: forced)."""
+        """Promote a slave as an operator would, trying the longest log first. With `async`, force the promotion."""
         slaves = [node for node in self.cluster.nodes if node not in down]
         force = self.cluster.strategy == "async"
         reported = (await status.observe(remoting, self.cluster))[group].replicas
@@ -211,9 +214,9 @@ class Drill:
             await trio.sleep(0.1)
 
     async def _settled(self, remoting: RemotingClient, group: str | None = None) -> str:
-        """Wait until every replica answers and is within 1 MiB of its leader; the leader of `group` then.
+        """Wait until every replica is healthy and within 1 MiB of its leader, then return the leader of `group`.
 
-        Master-slave: masters of other groups that died with the node have to come back by themselves.
+        With master-slave replication, the masters of other groups on the failed node must recover without a promotion.
         """
         with trio.move_on_after(_ROUND_DEADLINE_S):
             while True:
@@ -230,7 +233,7 @@ class Drill:
         raise _Invalid(f"the replicas did not catch up within {_ROUND_DEADLINE_S:.0f} s")
 
     async def _drained(self, queues: list[Queue]) -> None:
-        """Give the consumers time to see what was stored; what they miss is not judged, only counted."""
+        """Wait for the consumers to receive the acknowledged messages. A timeout here is not a violation."""
         with trio.move_on_after(_ROUND_DEADLINE_S):
             expected = sum(1 for _, outcome in self.history.sends.values() if outcome.value == "ok")
             while len(self.history.deliveries) < expected:  # noqa: ASYNC110 - the history is a plain value
@@ -238,20 +241,20 @@ class Drill:
 
 
 @dataclass(frozen=True, slots=True)
-class Blow:
-    """One fault that was struck."""
+class Injection:
+    """A fault that has been injected."""
 
     at: float
-    """`trio.current_time()` just before the signal (restart: before the last start)."""
+    """`trio.current_time()` just before the signal or, for `restart`, before the last process was started."""
     nodes: tuple[str, ...]
     detail: str = ""
-    """What exactly was done, when the fault has several kinds."""
+    """The variant of the fault, such as the partition pattern."""
     partitions: frozenset[tuple[str, str]] = field(default_factory=frozenset)
-    """(from, to): what is sent that way does not arrive."""
+    """The blocked links, as (from, to)."""
 
 
-async def strike(cluster: LocalCluster, fault: Fault, leader: str, number: int) -> Blow:
-    """Strike now, in round `number` (from 0). When it returns the signal is out; the victim of a kill is gone."""
+async def strike(cluster: LocalCluster, fault: Fault, leader: str, number: int) -> Injection:
+    """Inject the fault for round `number` (from 0). Does not wait for a killed leader to exit."""
     at = trio.current_time()
     match fault:
         case Fault.PAUSE:
@@ -264,21 +267,21 @@ async def strike(cluster: LocalCluster, fault: Fault, leader: str, number: int) 
             pattern = PATTERNS[number % len(PATTERNS)]
             partitions = _partitions(pattern, leader, [node for node in cluster.nodes if node != leader])
             await _partition(cluster, partitions)
-            return Blow(at, (leader,), pattern, partitions)
+            return Injection(at, (leader,), pattern, partitions)
         case _:
             cluster.faults(leader, _faults(fault, number))
-    return Blow(at, (leader,))
+    return Injection(at, (leader,))
 
 
-async def repair(cluster: LocalCluster, fault: Fault, blow: Blow, rng: random.Random) -> None:
-    """Bring the victim back after its time. Safe to call for a restart, which mends itself."""
+async def repair(cluster: LocalCluster, fault: Fault, injection: Injection, rng: random.Random) -> None:
+    """Undo the fault 1-3 s after it was injected. Does nothing for `restart`, which needs no repair."""
     if fault is Fault.RESTART:
         return
-    back_at = blow.at + rng.uniform(*_BACK_AFTER_S)
-    if blow.detail == "flapping":
-        await _flap(cluster, blow, back_at)
+    back_at = injection.at + rng.uniform(*_BACK_AFTER_S)
+    if injection.detail == "flapping":
+        await _flap(cluster, injection, back_at)
     await trio.sleep_until(back_at)
-    for node in blow.nodes:
+    for node in injection.nodes:
         match fault:
             case Fault.PAUSE:
                 cluster.resume(node)
@@ -291,7 +294,7 @@ async def repair(cluster: LocalCluster, fault: Fault, blow: Blow, rng: random.Ra
                 cluster.faults(node, InjectedFaults())
 
 
-async def _restart(cluster: LocalCluster) -> Blow:
+async def _restart(cluster: LocalCluster) -> Injection:
     for node in cluster.nodes:
         cluster.signal(node, signal.SIGKILL)
     await trio.to_thread.run_sync(cluster.await_gone, *cluster.nodes)
@@ -299,7 +302,7 @@ async def _restart(cluster: LocalCluster) -> Blow:
         cluster.start(node)
     at = trio.current_time()
     cluster.start(cluster.nodes[-1])
-    return Blow(at, tuple(cluster.nodes))
+    return Injection(at, tuple(cluster.nodes))
 
 
 def _faults(fault: Fault, number: int) -> InjectedFaults:
@@ -316,11 +319,11 @@ def _faults(fault: Fault, number: int) -> InjectedFaults:
             return InjectedFaults(stall_ms=_STALL_MS, stall_number=number + 1)
         case Fault.CLOCK:
             return InjectedFaults(wall_offset_ms=_CLOCK_JUMP_MS if number % 2 == 0 else -_CLOCK_JUMP_MS)
-    raise AssertionError(f"{fault} is no trouble")
+    raise AssertionError(f"{fault} is not an injected fault")
 
 
 def _partitions(pattern: str, leader: str, others: list[str]) -> frozenset[tuple[str, str]]:
-    """(from, to) of every direction that a partition cuts."""
+    """Return the links that a partition pattern blocks, as (from, to)."""
     match pattern:
         case "leader cut off" | "flapping":
             return frozenset(pair for node in others for pair in ((leader, node), (node, leader)))
@@ -332,11 +335,11 @@ def _partitions(pattern: str, leader: str, others: list[str]) -> frozenset[tuple
             return frozenset({(leader, others[0]), (others[0], leader)})
         case "follower cut off":
             return frozenset(pair for node in (leader, *others[1:]) for pair in ((others[0], node), (node, others[0])))
-    raise AssertionError(f"no partition is called {pattern!r}")
+    raise AssertionError(f"unknown partition pattern {pattern!r}")
 
 
 async def _partition(cluster: LocalCluster, partitions: Iterable[tuple[str, str]]) -> None:
-    """Cut exactly these directions, and mend all others: in the kernel where it can, else at the brokers' gates."""
+    """Block exactly these links and heal all others, using network namespaces if available, else the brokers."""
     partitions = frozenset(partitions)
     if cluster.namespaces:
         await cluster.namespaces.cut(partitions)
@@ -348,12 +351,12 @@ async def _partition(cluster: LocalCluster, partitions: Iterable[tuple[str, str]
         cluster.faults(node, InjectedFaults(cut_to=to, cut_from=back))
 
 
-async def _flap(cluster: LocalCluster, blow: Blow, until: float) -> None:
-    cut = True
+async def _flap(cluster: LocalCluster, injection: Injection, until: float) -> None:
+    blocked = True
     while trio.current_time() < until:
         await trio.sleep(_FLAP_S)
-        cut = not cut
-        await _partition(cluster, blow.partitions if cut else ())
+        blocked = not blocked
+        await _partition(cluster, injection.partitions if blocked else ())
 
 
 def run_drill(
@@ -367,11 +370,11 @@ def run_drill(
     as_json: bool,
     websocket: bool = False,
 ) -> int:
-    """Run one drill and print it. Returns the exit status: 0 held, 1 a violation, 2 the run proves nothing.
+    """Run a drill and print its result. Return the exit status: 0 passed, 1 failed, 2 inconclusive.
 
-    A cluster that runs already is used and left running; otherwise one is started for the drill and ended after it.
-    Faults that are trouble get a cluster of their own in `directory`/trouble, always. For `kernel-partition` the whole
-    command begins again in namespaces of its own, with a cluster in `directory`/namespaces.
+    If the cluster is already running, it is used and left running. Otherwise it is started for the drill and stopped
+    afterwards. Injected faults always use a separate cluster in `directory`/trouble. For `kernel-partition`, the
+    command re-executes itself in new namespaces, with a cluster in `directory`/namespaces.
     """
     kind = Fault(fault)
     try:
@@ -386,16 +389,16 @@ def run_drill(
                 websocket=websocket,
                 say=lambda line: click.echo(line, err=as_json),
             )
-            # The history is one large, growing heap without cycles: walking it again and again would stall the probes.
+            # The history is a large, growing heap without cycles. Frequent garbage collections would stall the probes.
             gc.freeze()
             gc.set_threshold(200_000, 50, 1000)
             result = trio.run(drill.run)
     except NamespaceError as error:
-        click.echo(f"drill: {error}; --fault partition cuts the same links at gates in the brokers", err=True)
+        click.echo(f"drill: {error}; use --fault partition to block the same links inside the brokers", err=True)
         return 2
     except BaseExceptionGroup as group:
         if group.split(KeyboardInterrupt)[1] is None:
-            raise KeyboardInterrupt from None  # Ctrl-C is no bug of ours: it needs no tree of nurseries
+            raise KeyboardInterrupt from None  # report Ctrl-C without a nested traceback
         raise
     if as_json:
         click.echo(json.dumps(result.as_json()))
@@ -406,18 +409,18 @@ def run_drill(
 
 @contextmanager
 def _open_cluster(fault: Fault, directory: Path, base_port: int | None) -> Iterator[LocalCluster]:
-    """The cluster to break, ready. Nodes that are down are started; if all were, all are ended afterwards."""
+    """Yield a ready cluster for the drill, starting any stopped nodes. If none was running, stop it on exit."""
     with ExitStack() as stack:
         port = 0 if base_port is None else base_port
         if fault is Fault.KERNEL_PARTITION:
             directory /= "namespaces"
-            _forget(directory)  # here: from within the new namespaces processes of older ones are out of reach
+            _delete_cluster(directory)  # before `enter`: older processes are unreachable from the new namespaces
             enter()
             namespaces = stack.enter_context(open_namespaces(node_names(_NODES)))
             cluster = LocalCluster.create(directory, base_port=port, nodes=_NODES, namespaces=namespaces)
         elif fault.is_injected:
             directory /= "trouble"
-            _forget(directory)
+            _delete_cluster(directory)
             cluster = LocalCluster.create(directory, base_port=port, faulty=True)
         elif (directory / STATE_FILE).exists():
             cluster = LocalCluster.load(directory)
@@ -430,8 +433,8 @@ def _open_cluster(fault: Fault, directory: Path, base_port: int | None) -> Itera
         yield cluster
 
 
-def _forget(directory: Path) -> None:
-    """End and delete what an earlier drill left there, if any."""
+def _delete_cluster(directory: Path) -> None:
+    """Stop and delete the cluster of an earlier drill, if there is one."""
     if (directory / STATE_FILE).exists():
         LocalCluster.load(directory).stop()
         shutil.rmtree(directory)
@@ -449,7 +452,7 @@ def _print_result(result: DrillResult) -> None:
         table.add_row(name, f"[bold red]{count}[/]" if bad else f"{count:,}")
     for name in ("unknown", "short", "redelivered", "client_errors"):
         table.add_row(name, f"{getattr(result, name):,}", style="dim")
-    for label, times in (("next OK", result.failover_ms), ("longest without", result.stall_ms)):
+    for label, times in (("recovery time", result.failover_ms), ("longest stall", result.stall_ms)):
         table.add_row(label, " · ".join(f"{key} {value:.0f} ms" for key, value in times.items()) or "-")
     table.add_row("slowest send", f"{result.slowest_send_ms} ms")
     console = Console(width=None if sys.stdout.isatty() else 120)
@@ -458,5 +461,5 @@ def _print_result(result: DrillResult) -> None:
         console.print(error, style="dim", markup=False)
     for example in result.examples:
         console.print(f"[red]{example}[/]")
-    words = {0: "[bold green]held[/]: nothing lost, doubled or reordered", 1: "[bold red]VIOLATED[/]"}
-    console.print(words.get(result.exit_status, f"[yellow]proves nothing[/]: {result.invalid}"))
+    words = {0: "[bold green]passed[/]: no messages lost, duplicated or reordered", 1: "[bold red]FAILED[/]"}
+    console.print(words.get(result.exit_status, f"[yellow]inconclusive[/]: {result.invalid}"))

@@ -1,15 +1,15 @@
-"""The judgement of a drill: what was lost, doubled, reordered, invented, or taken back.
+"""Checks the history of a drill for violations of the delivery guarantees.
 
-Judging is pure: a history in, a verdict out, linear in the number of messages. The rules, by name:
+`validate` is a pure function, linear in the number of messages. The violations are:
 
-* lost: acknowledged and not found in a final read, through any node;
+* lost: acknowledged, but missing from the final read of some node;
 * duplicates: one value at two offsets, or in two queues;
-* reordered: neighbours of one (producer, queue) whose sequence order and offset order differ;
-* phantom: found, but never sent, sent to another queue, surely refused, or with a body that proves nothing;
-* offsets_back: a committed offset that a consumer was told, followed by a lower one;
-* disagree: two nodes that hold different values at one (queue, offset);
-* two_leaders: terms of a group in which more than one node said that it leads. There must be none, whatever happened.
-  `double_terms` reads them from the nodes' logs, and the runner puts their number into the verdict.
+* reordered: messages of one producer in one queue whose offsets are not in sequence order;
+* phantom: stored, but never sent, sent to another queue, definitely rejected, or with an invalid body;
+* offsets_back: a committed offset that was reported to a consumer, followed by a lower one;
+* disagree: two nodes with different values at one (queue, offset);
+* two_leaders: a term in which two nodes of a replica group were leader. `double_terms` finds these in the nodes' log
+  files, and the runner adds them to the result.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ __all__ = ["double_terms"]
 
 _READY = re.compile(r"leader is ready +group=(\S+) node=(\S+) term=(\d+)")
 
-STILL_ARRIVES_S = 0.05
-"""So long after a blow the victim's last answers are taken in; no other node answers so soon."""
+LATE_ACK_S = 0.05
+"""Acknowledgements this soon after a fault came from the victim, because no failover is that fast."""
 
 _EXAMPLES_MAX = 10
 
 
 def double_terms(logs: Iterable[Path]) -> list[str]:
-    """A sentence for each term of a group in which two nodes became ready leaders. A missing log is an empty one."""
+    """Describe each term in which a replica group had more than one ready leader. Missing log files are skipped."""
     leaders: dict[tuple[str, int], set[str]] = defaultdict(set)
     for path in logs:
         if path.exists():
@@ -52,7 +52,7 @@ def double_terms(logs: Iterable[Path]) -> list[str]:
 
 @dataclass(slots=True)
 class DrillResult:
-    """The figures of one drill; `violations` is what must be zero."""
+    """The result of a drill. `violations` must be zero."""
 
     rounds: int = 0
     rounds_hit: int = 0
@@ -67,24 +67,25 @@ class DrillResult:
     redelivered: int = 0
     client_errors: int = 0
     two_leaders: int = 0
-    """Terms of a group in which more than one node said that it leads."""
+    """Number of terms in which a replica group had more than one leader."""
     short: int = 0
-    """Stored by a master without the slaves it should have waited for: no acknowledgement."""
+    """Number of sends that a master stored without the required slaves. They do not count as acknowledged."""
     loss_window_ms: float = 0.0
-    """The oldest lost message was acknowledged so long before the blow that lost it."""
+    """The longest time between a lost message's acknowledgement and the fault that lost it."""
     may_lose: bool = False
-    """The strategy (`async`) promises nothing about the tail: what is lost is measured, not judged."""
+    """Whether the strategy (`async`) may lose the tail of the log. If so, losses are reported but are not violations.
+    """
     failover_ms: dict[str, float] = field(default_factory=dict)
     stall_ms: dict[str, float] = field(default_factory=dict)
-    """The longest stretch without an OK, over the rounds."""
+    """Percentiles of each round's longest gap between acknowledgements."""
     slowest_send_ms: int = 0
-    """The longest that any one send took, in any group."""
+    """The highest latency of any send, in any replica group."""
     invalid: str = ""
-    """Why the run proves nothing; empty when it does."""
+    """The reason why the run is inconclusive, or ""."""
     examples: list[str] = field(default_factory=list)
-    """The first few violations, in words."""
+    """Descriptions of the first few violations."""
     first_errors: list[str] = field(default_factory=list)
-    """The first few of `client_errors`, in words."""
+    """Messages of the first few client errors."""
 
     @property
     def violations(self) -> int:
@@ -93,7 +94,7 @@ class DrillResult:
 
     @property
     def exit_status(self) -> int:
-        """0 all rounds hit and nothing violated, 1 a violation, 2 the run proves nothing."""
+        """0 if all rounds completed without a violation, 1 after a violation, 2 if the run is inconclusive."""
         if self.violations:
             return 1
         return 2 if self.invalid or self.rounds_hit < self.rounds else 0
@@ -102,16 +103,16 @@ class DrillResult:
         return asdict(self)
 
 
-def _before_blow_ms(history: DrillHistory, value: Value) -> float:
-    """How long before the blow that lost it a value was acknowledged; 0 where the answer came in after the blow."""
+def _before_fault_ms(history: DrillHistory, value: Value) -> float:
+    """Return the time from a value's acknowledgement to the next fault, or 0 if it arrived just after a fault."""
     at = history.acked_at.get(value, 0.0)
-    if any(0 <= at - blow <= STILL_ARRIVES_S for blow in history.blows_at):
+    if any(0 <= at - fault <= LATE_ACK_S for fault in history.blows_at):
         return 0.0
-    return round(min((blow - at for blow in history.blows_at if blow >= at), default=0.0) * 1000, 1)
+    return round(min((fault - at for fault in history.blows_at if fault >= at), default=0.0) * 1000, 1)
 
 
 def validate(history: DrillHistory) -> DrillResult:
-    """All counts that follow from a history alone; rounds and times are the runner's to add."""
+    """Compute all counts that depend only on the history. The runner adds the rounds and timings."""
     result = DrillResult()
     _validate_reads(history, result)
     _validate_offsets(history, result)
@@ -145,20 +146,23 @@ def _validate_reads(history: DrillHistory, result: DrillResult) -> None:
                 held = at_offset.setdefault(record.offset, record.value)
                 if held != record.value:
                     result.disagree += 1
-                    _example(result, f"{queue} offset {record.offset}: {node} has {record.value}, another {held}")
+                    _example(
+                        result,
+                        f"{queue} offset {record.offset}: {node} has {record.value}, but another node has {held}",
+                    )
                 if record.value is not None:
                     seen_here.add(record.value)
             for value in acknowledged.get(queue, ()):
                 if value not in seen_here:
                     result.lost += 1
-                    result.loss_window_ms = max(result.loss_window_ms, _before_blow_ms(history, value))
-                    _example(result, f"{value} was acknowledged for {queue} and is not there through {node}")
+                    result.loss_window_ms = max(result.loss_window_ms, _before_fault_ms(history, value))
+                    _example(result, f"{value} was acknowledged for {queue}, but is missing on {node}")
         _validate_queue(history, result, queue, sorted(at_offset.items()), found)
 
     for queue, values in acknowledged.items():
         if queue not in by_queue:
             result.lost += len(values)
-            _example(result, f"{queue}: {len(values)} messages were acknowledged and it cannot be read at all")
+            _example(result, f"{queue} cannot be read; acknowledged messages: {len(values)}")
 
 
 def _validate_queue(
@@ -172,14 +176,14 @@ def _validate_queue(
     for offset, value in records:
         if value is None or (sent := history.sends.get(value)) is None:
             result.phantom += 1
-            _example(result, f"{queue} offset {offset}: nobody sent what stands there ({value})")
+            _example(result, f"{queue} offset {offset}: the stored message was never sent ({value})")
             continue
         if sent[0] != queue or sent[1] is SendOutcome.FAILED:
             result.phantom += 1
-            _example(result, f"{queue} offset {offset}: {value} was sent to {sent[0]} and ended {sent[1].value}")
+            _example(result, f"{queue} offset {offset}: {value} was sent to {sent[0]} with outcome {sent[1].value}")
         if value in found:
             result.duplicates += 1
-            _example(result, f"{value} stands at {found[value]} and at {(queue, offset)}")
+            _example(result, f"{value} is stored at both {found[value]} and {(queue, offset)}")
             continue
         found[value] = (queue, offset)
         if value.sequence < newest.get(value.producer, -1):
@@ -193,7 +197,9 @@ def _validate_offsets(history: DrillHistory, result: DrillResult) -> None:
         for before, after in itertools.pairwise(reported):
             if after < before:
                 result.offsets_back += 1
-                _example(result, f"{consumer_group} on {queue}: told {before}, then {after}")
+                _example(
+                    result, f"{consumer_group} on {queue}: the committed offset went back from {before} to {after}"
+                )
 
 
 def _example(result: DrillResult, text: str) -> None:
@@ -202,7 +208,7 @@ def _example(result: DrillResult, text: str) -> None:
 
 
 def percentiles(values: Sequence[float]) -> dict[str, float]:
-    """p50, p99 and max of some milliseconds; below 100 values p99 is the maximum. Empty in, empty out."""
+    """Return p50, p99 and max, or {} if there are no values. With fewer than 100 values, p99 is the maximum."""
     if not values:
         return {}
     ordered = sorted(values)
