@@ -212,6 +212,21 @@ async def test_a_group_is_looked_at_reset_and_paused(broker):
         assert "error" not in await page.do("delete_group", group="press")
 
 
+async def test_logical_queues_are_labelled_as_on_the_command_line(broker):
+    words = ["topic", "spread", "moving", "-q", "2", "--yes", "-n", broker.namesrv]
+    done = await trio.to_thread.run_sync(CliRunner().invoke, main, words)
+    assert done.exit_code == 0, done.output
+    async with console(broker.namesrv) as port, open_page(port) as page:
+        sent = (await page.do("send", topic="moving", body="42"))["done"]
+        topic = await page.watch("topic", name="moving")
+        assert [each["queue"] for each in topic["queues"]] == ["logical:0", "logical:1"]
+        listed = await page.watch("messages", topic="moving", queue=sent["queue"])
+        assert [(each["queue"], each["body"]) for each in listed["rows"]] == [(sent["queue"], "42")]
+        message = await page.watch("message", topic="moving", queue=sent["queue"], offset=str(sent["offset"]))
+        assert (message["id"], message["queue"]) == (sent["id"], sent["queue"])
+        assert "__syslo" not in json.dumps([sent, topic, listed["rows"], message])
+
+
 async def test_a_delayed_message_is_cancelled(broker):
     async with console(broker.namesrv) as port, open_page(port) as page:
         sent = (await page.do("send", topic="letters", body="later", delay="3600"))["done"]

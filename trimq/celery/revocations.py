@@ -33,7 +33,7 @@ __all__ = ["Revocations", "revoked_by"]
 APPLIES_MS = 3 * 3_600_000
 """As in Celery, a revocation also covers a task with that id sent up to this much later. Then the id may be reused."""
 LEAD = timedelta(minutes=1)
-"""How long before a delayed task is due its revocation record appears."""
+"""A delayed task's revocation record appears this long before the task is due."""
 KEYS_PER_RECORD = 10_000
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from trimq.errors import TrimqError
 from trimq.testing.drill.load import DrillHistory, QueueId, ReadBack, SendOutcome, Value, make_body, read_body
-from trimq.testing.drill.validation import DrillResult, _before_blow_ms, percentiles, validate
+from trimq.testing.drill.validation import DrillResult, _before_fault_ms, percentiles, validate
 
 QUEUE = QueueId("t", "broker-a", 0)
 OTHER = QueueId("t", "broker-a", 1)
@@ -107,10 +107,10 @@ def test_the_loss_window_counts_to_the_blow_that_lost_the_message() -> None:
     history, value, late = DrillHistory(), Value(1, 0), Value(1, 1)
     history.blows_at = [10.0, 14.0]
     history.acked_at = {value: 9.8, late: 10.02}
-    assert _before_blow_ms(history, value) == 200.0
-    assert _before_blow_ms(history, late) == 0.0, "the victim's last answer, taken in behind the blow"
+    assert _before_fault_ms(history, value) == 200.0
+    assert _before_fault_ms(history, late) == 0.0, "the victim's last answer, taken in behind the blow"
     history.acked_at[late] = 10.5
-    assert _before_blow_ms(history, late) == 3500.0
+    assert _before_fault_ms(history, late) == 3500.0
 
 
 def test_failed_calls_are_all_counted_and_the_first_ones_named():

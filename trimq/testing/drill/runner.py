@@ -64,11 +64,9 @@ _SETTLED_LAG_BYTES = 1024 * 1024
 _ROUND_DEADLINE_S = 120.0
 _QUIET_DEADLINE_S = 120.0
 _PROBER_NUMBER = 1000
-PATTERNS = ("leader cut off", "leader unheard", "leader deaf", "bridge", "flapping", "follower cut off")
+PATTERNS = ("leader isolated", "leader cannot send", "leader cannot receive", "bridge", "flapping", "follower isolated")
 """Partition patterns, in the order of the rounds.
 
-- leader unheard: the leader receives messages, but its own are dropped.
-- leader deaf: the reverse.
 - bridge: the leader and one follower cannot reach each other, but both reach the third node.
 - flapping: the leader is isolated and reconnected four times per second.
 """
@@ -325,15 +323,15 @@ def _faults(fault: Fault, number: int) -> InjectedFaults:
 def _partitions(pattern: str, leader: str, others: list[str]) -> frozenset[tuple[str, str]]:
     """Return the links that a partition pattern blocks, as (from, to)."""
     match pattern:
-        case "leader cut off" | "flapping":
+        case "leader isolated" | "flapping":
             return frozenset(pair for node in others for pair in ((leader, node), (node, leader)))
-        case "leader unheard":
+        case "leader cannot send":
             return frozenset((leader, node) for node in others)
-        case "leader deaf":
+        case "leader cannot receive":
             return frozenset((node, leader) for node in others)
         case "bridge":
             return frozenset({(leader, others[0]), (others[0], leader)})
-        case "follower cut off":
+        case "follower isolated":
             return frozenset(pair for node in (leader, *others[1:]) for pair in ((others[0], node), (node, others[0])))
     raise AssertionError(f"unknown partition pattern {pattern!r}")
 
