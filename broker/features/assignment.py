@@ -1,11 +1,11 @@
-"""Server-side rebalance (codes 400 to 402, RocketMQ 5): the broker assigns queues to members that leave it the choice.
+"""Server-side rebalancing (RocketMQ 5), in which the broker assigns queues to the members that request it.
 
-The broker knows the members of a consumer group; the queues of a topic lie in all replica groups, so it asks a name
-server for them, as a client would. In POP mode an assignment names replica groups and not queues (queue -1): the
-assigned consumer pops from any queue there. The mode of a (topic, consumer group) is an op of the log (36).
+The broker tracks a consumer group's members. A topic's queues are spread over replica groups, so it gets them from a
+name server, as a client would. In POP mode, an assignment may name a whole replica group (queue -1), and the consumer
+pops from any queue there. The mode of each topic and consumer group is stored in the log (op 36).
 
-The broker also says which topics a wildcard subscription has (9053). When a consumer group first asked for a pattern is
-kept among its settings: its members read from that time on what they hear of later.
+The broker also lists the topics that match a pattern subscription. A consumer group's settings record when it first
+subscribed to the pattern, and members read the topics that they discover later from that time on.
 """
 
 from __future__ import annotations
@@ -63,10 +63,10 @@ class _MatchHeader(Header, frozen=True, kw_only=True):
     consumer_group: str
     pattern: str
     broadcast: bool = False
-    """Each member begins for itself: now."""
+    """Whether each member starts on its own, at the current time."""
     from_first: bool = False
     expression: str | None = None
-    """The filter, for the group's lag. Earlier clients leave it out."""
+    """The filter, used to compute the group's lag. Older clients omit it."""
     expression_type: str = "TAG"
 
 
@@ -77,7 +77,7 @@ class _Queue(NamedTuple):
 
 
 class AssignmentProcessor(Feature):
-    """Assigns queues to members. Register it for a ready leader."""
+    """Assigns queues to members. Requires a ready leader."""
 
     def __init__(self, replica: ReplicaContext, members: GroupMembers, registration: Registration) -> None:
         super().__init__(replica)
@@ -86,10 +86,10 @@ class AssignmentProcessor(Feature):
 
     @route(RequestCode.QUERY_ASSIGNMENT, pool="client", right=ASSIGN)
     async def query(self, request: Request) -> bytes:
-        """Code 400. An empty list means "nothing for you", no list at all "keep what you have"."""
+        """Return a member's assignment. An empty list assigns nothing, and a missing list means no change."""
         body = QueryAssignmentRequest.from_json(request.command.body)
         if "member" in request.ext and self._state.groups.get(body.consumerGroup) is not None:
-            self._members.asks(body.consumerGroup, body.clientId)
+            self._members.note_assignment_request(body.consumerGroup, body.clientId)
         mode, share = self._mode(body.topic, body.consumerGroup)
         queues = await self._routed_queues(body.topic, mode)
         chosen: Sequence[_Queue] | None = queues
@@ -117,7 +117,7 @@ class AssignmentProcessor(Feature):
 
     @route(RequestCode.MATCH_TOPICS, pool="client", right=USE)
     async def match(self, request: Request) -> bytes:
-        """Code 9053: the topics here that fit a pattern and that the account may read."""
+        """List the local topics that match a pattern and that the account may read."""
         header = _MatchHeader.from_ext(request.ext)
         try:
             check_group(header.consumer_group)
@@ -134,39 +134,43 @@ class AssignmentProcessor(Feature):
         if len(topics) > MATCHES_MAX:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"{len(topics)} topics match {header.pattern}, more than {MATCHES_MAX}: use a narrower pattern",
+                f"{len(topics)} topics match {header.pattern}, over the limit of {MATCHES_MAX}: use a narrower pattern",
             )
         since = self._admission.log_time() if header.broadcast else await self._since(header)
         return request.success({"since": str(since)}, body=encode_body(topics))
 
     async def _since(self, header: _MatchHeader) -> int:
-        """The time since which the group has subscribed to a pattern; subscribes it, or updates the filter."""
+        """Subscribe the group to a pattern or update its filter, and return the time at which it first subscribed."""
         group = self._state.groups.get(header.consumer_group)
         known = self._subscriptions.pattern(group, header.pattern) if group is not None else None
         wanted = known or Subscription(self._admission.log_time(), "first" if header.from_first else "last")
         if header.expression is not None:
             if len(header.expression) > EXPRESSION_MAX:
-                raise Refused(ResponseCode.INVALID_PARAMETER, f"a filter has at most {EXPRESSION_MAX} characters")
+                raise Refused(
+                    ResponseCode.INVALID_PARAMETER, f"the filter exceeds the limit of {EXPRESSION_MAX} characters"
+                )
             wanted = Usage(wanted.mode, header.expression, header.expression_type).applied_to(wanted)
         if wanted == known:
             return wanted.since_ms
         since_ms = await self._subscriptions.subscribe_pattern(header.consumer_group, header.pattern, wanted)
         if group is None:
-            await self._registration.published()  # the client asks for the route of its retry topic next
+            await self._registration.published()  # the client requests its retry topic's route next
         return since_ms
 
     @route(RequestCode.GET_ROUTEINFO_BY_TOPIC, pool="query", needs=Needs.NOTHING, right=SEE_TOPIC)
     async def topic_route(self, request: Request) -> bytes:
-        """Code 105, a name server's: passed on to one, for clients that know a broker's address only."""
+        """Forward a route request to a name server, for clients that have only a broker's address."""
         header = {key: request.ext[key] for key in ("topic", "acceptStandardJsonOnly", "logical") if key in request.ext}
         header["clientAddr"] = request.reply.peer
         response = await self._registration.request(Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext=header))
         if response is None:
-            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "no name server answers this broker: try again later")
+            raise Refused(
+                ResponseCode.SERVICE_NOT_AVAILABLE, "this broker cannot reach any name server: try again later"
+            )
         return request.respond(response.code, response.remark, body=response.body)
 
     async def _routed_queues(self, topic: str, mode: str) -> list[_Queue] | None:
-        """All readable queues of a topic, sorted; None when nobody can be asked or nobody has it."""
+        """Return a topic's readable queues, sorted, or None if no name server responds or the topic is unknown."""
         command = Command(
             code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext={"topic": topic, "acceptStandardJsonOnly": "true"}
         )
@@ -175,7 +179,7 @@ class AssignmentProcessor(Feature):
             return None
         route = TopicRouteData.from_json(response.body)
         if mode == POP and (groups := route.disguised_groups()):
-            return [_Queue(topic, group, ANY_QUEUE) for group in groups]  # each has its own retries
+            return [_Queue(topic, group, ANY_QUEUE) for group in groups]  # each has its own retry queue
         return sorted(
             _Queue(topic, data.brokerName, number)
             for data in route.queueDatas
@@ -185,26 +189,26 @@ class AssignmentProcessor(Feature):
 
     @route(RequestCode.SET_MESSAGE_REQUEST_MODE)
     async def set_mode(self, request: Request) -> bytes:
-        """Code 401. Answered when it is applied."""
+        """Set a consumer group's mode for a topic to PULL or POP, and respond once that is applied."""
         body = SetRequestModeRequest.from_json(request.command.body)
         if is_retry(body.topic):
             raise Refused(ResponseCode.NO_PERMISSION, "retry topic is not allowed to set mode")
         if body.mode not in (PULL, POP):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"mode {body.mode!r}: it is PULL or POP")
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"mode must be PULL or POP, got {body.mode!r}")
         if self._admission.view.topic(body.topic.encode()) is None:
             raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic[{body.topic}] not exist")
         try:
             check_group(body.consumerGroup)
         except BadName as error:
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
-        self._admission.ensure_group(body.consumerGroup)  # tools choose the mode before the first consumer starts
+        self._admission.ensure_group(body.consumerGroup)  # tools set the mode before the first consumer starts
         share = max(0, body.popShareQueueNum)
         await self._admission.apply([RequestMode(body.topic, body.consumerGroup, body.mode, share)])
         return request.success()
 
     @route(RequestCode.GET_ALL_MESSAGE_REQUEST_MODE, needs=Needs.NOTHING, right=LOGIN)
     async def all_modes(self, request: Request) -> bytes:
-        """Code 402."""
+        """List the modes that have been set, by topic and consumer group."""
         page, table = Page(request.ext), dict[str, dict[str, SetRequestModeRequest]]()
         topics = groupby(sorted(self._state.pop.modes().items()), key=lambda item: item[0][0])
         for topic, rows in page.select(topics, itemgetter(0)):
@@ -220,14 +224,14 @@ class AssignmentProcessor(Feature):
 def allocate_for_pop(
     strategy: AllocationStrategy, queues: Sequence[_Queue], members: Sequence[str], me: str, share: int
 ) -> list[_Queue]:
-    """What a member pops from: everything, or its own share and those of the `share` members after it."""
+    """Return the queues that a member pops from: all, or its own share and those of the next `share` members."""
     if share <= 0 or share >= len(members) - 1 or any(queue.id == ANY_QUEUE for queue in queues):
         return [_Queue(queue.topic, queue.group, ANY_QUEUE) for queue in queues]
     if me not in members or not queues:
         return []
     index = members.index(me)
     if len(members) > len(queues):
-        return [queues[index % len(queues)]]  # nobody is left without
+        return [queues[index % len(queues)]]  # every member gets a queue
     found: list[_Queue] = []
     for step in range(share + 1):
         found += strategy.allocate(queues, members, members[(index + step) % len(members)])

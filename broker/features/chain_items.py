@@ -1,6 +1,7 @@
-"""Serves the owner of a logical queue, which reads a chain item that this replica group stores.
+"""Serves reads of a locally stored mapping item for the owner of its logical queue.
 
-Its requests have a client's codes, `lo=false`, the item's generation and physical numbers (`broker.queues.chained`).
+The owner uses ordinary client request codes, with `lo=false`, the item's generation, and physical queue numbers and
+offsets (`broker.queues.chained`).
 """
 
 from __future__ import annotations
@@ -27,14 +28,16 @@ class _Reader(NamedTuple):
 
 
 class ChainItems(Feature):
-    """Only the leader responds, so that the owner never takes a lagging replica's end for the item's."""
+    """Serves mapping items. Only the leader responds, so the owner never mistakes a lagging replica's end for an
+    item's.
+    """
 
     def __init__(self, replica: ReplicaContext, pulls: PullProcessor) -> None:
         super().__init__(replica)
         self._pulls = pulls
 
     async def pull(self, request: Request) -> bytes:
-        """Codes 11 and 361. Always SUCCESS with the bounds, and never held."""
+        """Serve a pull without long polling. Even an empty result is SUCCESS and includes the bounds."""
         header, owners = PullHeader.from_ext(request.ext), self._queues.owners
         self._pulls.readable_topic(header)
         if not self._replicator.admitting:
@@ -51,12 +54,14 @@ class ChainItems(Feature):
                 found = await queue.fetch(reader, wanted, offset, count, size, counted=False)
             offset, body = found.next_offset, b"".join(found.parts)
         if getattr(request.reply, "queued", 0) > CROWDED_BYTES:
-            raise Refused(ResponseCode.SYSTEM_BUSY, "[OVERLOAD]earlier responses are unread: pull again")
+            raise Refused(
+                ResponseCode.SYSTEM_BUSY, "[OVERLOAD]earlier responses have not been read yet: retry the pull"
+            )
         ext = PullResponse(next_begin_offset=offset, min_offset=first, max_offset=end).to_ext()
         return request.success(ext, body=body)
 
     async def query(self, request: Request) -> bytes:
-        """Codes 14 and 29 to 32."""
+        """Serve a query for the item's bounds, store times or default start offset."""
         await self._replicator.barrier()
         queue = await self._item(request)
         match request.command.code:
@@ -77,5 +82,8 @@ class ChainItems(Feature):
         topic = await self._queues.owners.topic(named.topic)
         _, item = topic.mapping.items.get(named.queue_id, (0, None))
         if item is None or item.generation != LogicalHeader.from_ext(request.ext).generation:
-            raise Refused(ResponseCode.SYSTEM_ERROR, f"{topic.mapping.group} does not have this piece of {topic.name}")
+            raise Refused(
+                ResponseCode.SYSTEM_ERROR,
+                f"{topic.mapping.group} does not have this mapping item of topic {topic.name}",
+            )
         return self._queues.physical(topic, item.queue)

@@ -1,8 +1,8 @@
-"""The order in which the leader visits undecided transactions. Kept in memory, and rebuilt in every term.
+"""The order in which the leader visits undecided transactions. It is kept in memory and rebuilt in every term.
 
-Each half message is in one of two places. *Scheduled* ones are in a heap by the time of their next check. *Parked* ones
-were due while no producer could be reached; they wait in a heap per audience, oldest first, and only the oldest is
-tried again. So the cost of a pass depends on the work that it finds, and not on the number of transactions.
+Each half message is either scheduled or parked. *Scheduled* ones are in a heap ordered by the time of their next check.
+*Parked* ones became due while no producer was reachable. They wait in one heap per audience, oldest first, and only the
+oldest is retried. The cost of a pass therefore depends on the work that is due, not on the number of transactions.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from typing import Final
 __all__ = ["Audience", "CheckSchedule"]
 
 Audience = tuple[str, str]
-"""Producer group and topic. A member of the group needs the right to send to the topic to receive a check."""
+"""A producer group and a topic. To receive a check, a member of the group needs the right to send to the topic."""
 
 _OFFSET_BITS: Final = 63
 _OFFSET_MASK: Final = (1 << _OFFSET_BITS) - 1
 _SLACK: Final = 4096
-"""Entries of decided transactions that are tolerated before the heaps are filtered."""
+"""The number of decided transactions that may accumulate before the heaps are pruned."""
 
 
 class CheckSchedule:
-    """Offsets of half messages. Some may have been decided since they were added."""
+    """The offsets of the half messages to check. Some may have been decided since they were added."""
 
     def __init__(self) -> None:
         self._scheduled: list[int] = []
@@ -39,7 +39,7 @@ class CheckSchedule:
         self._size += 1
 
     def take_due(self, now_ms: int, count: int) -> list[int]:
-        """Remove and return up to `count` scheduled offsets whose time has come."""
+        """Remove and return up to `count` scheduled offsets that are due."""
         heap, taken = self._scheduled, list[int]()
         while heap and len(taken) < count and heap[0] >> _OFFSET_BITS <= now_ms:
             taken.append(heapq.heappop(heap) & _OFFSET_MASK)
@@ -68,7 +68,7 @@ class CheckSchedule:
         return taken
 
     def audiences_to_retry(self, connected: Iterable[str], count: int) -> list[Audience]:
-        """The parked audiences of the `connected` producer groups, and `count` of all in rotation."""
+        """Return the parked audiences of the `connected` producer groups, plus `count` others, round robin."""
         rotated = list(islice(self._parked, count))
         for audience in rotated:
             self._parked.move_to_end(audience)

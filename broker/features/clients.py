@@ -1,9 +1,9 @@
-"""Clients register with the broker: heartbeat (34), unregister (35), subscription check (46), HELLO (9000).
+"""Client registration: heartbeats, unregistration, subscription checks and HELLO.
 
-Heartbeats go to all replicas and each keeps what it hears. The leader also creates the consumer group, with its retry
-topic, on first sight; the client's next steps rely on both.
+Clients send heartbeats to all replicas, and each replica keeps its own client table. On a consumer group's first
+heartbeat, the leader also creates the group and its retry topic, which the client's next requests rely on.
 
-`Housekeeping` runs every 10 s: it drops silent clients, looks for client ids in double use, and samples the rates.
+`Housekeeping` runs every 10 s. It drops silent clients, checks for duplicate client ids, and samples the rates.
 """
 
 from __future__ import annotations
@@ -51,10 +51,10 @@ __all__ = ["ClientProcessor", "Housekeeping"]
 log = logging.getLogger(__name__)
 
 SUBSCRIPTIONS_MAX = 4_096
-"""Topics one consumer may subscribe to in one group: more than any client means, and bounded."""
+"""The maximum number of topics that one consumer may subscribe to in one group, set well above normal use."""
 
 _HELLO_WORDS = ("seq", "hint")
-"""Short names of the features that clients send as an ext field instead of a body."""
+"""The short names of the features that clients list in a header field instead of the body."""
 
 
 class ClientProcessor(Feature):
@@ -69,21 +69,23 @@ class ClientProcessor(Feature):
 
     @route(RequestCode.HEART_BEAT, pool="client", needs=Needs.NOTHING, right=HEARTBEAT)
     async def heartbeat(self, request: Request) -> bytes:
-        """Code 34. Unknown consumer groups are created where that is on; a bad name is refused as a whole."""
+        """Register a client, auto-creating its consumer groups if enabled. One invalid name rejects the whole
+        heartbeat.
+        """
         data = HeartbeatData.from_json(request.command.body)
         if not data.clientID:
-            raise Refused(ResponseCode.SYSTEM_ERROR, "the heartbeat names no clientID")
+            raise Refused(ResponseCode.SYSTEM_ERROR, "the heartbeat has no clientID")
         self._check_totals(request.reply, data)
         for each in data.consumerDataSet:
             self._check(each)
         known = [each for each in data.consumerDataSet if await self._known(each.groupName, each.unitMode)]
         if request.reply.closed:
-            return request.success()  # the client left meanwhile, and nobody would say so again
-        self._check_totals(request.reply, data)  # again: other heartbeats may have been entered meanwhile
+            return request.success()  # the connection has closed, so nothing would ever unregister the client
+        self._check_totals(request.reply, data)  # other heartbeats may have been recorded in the meantime
         login = self._access.login_of(request.command)
         if self._config.strict_subscription:
             for each in known:
-                self._refuse_odd(request, data, each)
+                self._enforce_strict_subscription(request, data, each)
         now = trio.current_time()
         changed = [each.groupName for each in known if self._enter(request, data, each, login)]
         language, version = language_name(request.command.language), request.command.version
@@ -100,7 +102,7 @@ class ClientProcessor(Feature):
         return request.success(HeartbeatResponse(conflicts=encode_body(conflicts).decode()).to_ext())
 
     def _check_totals(self, link: ClientLink, data: HeartbeatData) -> None:
-        """Raise `Refused` if this heartbeat, with what earlier ones left, takes the connection over a limit."""
+        """Raise `Refused` if this heartbeat, together with earlier ones, would put the connection over a limit."""
         consumers, producers, ids = self._clients.memberships(link)
         filters = {
             group: {topic: len(each.expression) for topic, each in member.subscriptions.items()}
@@ -117,7 +119,7 @@ class ClientProcessor(Feature):
             (len(filters) + len(producers), GROUPS_MAX, "groups"),
             (len(ids | {data.clientID}), GROUPS_MAX, "client ids"),
             (sum(map(len, filters.values())), ALL_SUBSCRIPTIONS_MAX, "subscriptions"),
-            (sum(sum(each.values()) for each in filters.values()), FILTER_TEXT_MAX, "characters of filters"),
+            (sum(sum(each.values()) for each in filters.values()), FILTER_TEXT_MAX, "characters of filter expressions"),
         ):
             if count > limit:
                 raise Refused(ResponseCode.SYSTEM_ERROR, f"a connection may have at most {limit} {what}")
@@ -127,17 +129,17 @@ class ClientProcessor(Feature):
         try:
             names.check_group(consumer.groupName)
         except BadName as error:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"bad consumer group name: {error}") from None
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid consumer group name: {error}") from None
         if len(consumer.subscriptionDataSet) > SUBSCRIPTIONS_MAX:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR, f"a consumer group may subscribe to at most {SUBSCRIPTIONS_MAX} topics"
             )
 
     async def _known(self, group: str, unit: bool) -> bool:
-        """Create the group if need be and allowed. False: it is unknown and stays so (skipped, as RocketMQ does)."""
+        """Create a missing group if that is allowed. Return False to skip an unknown group, as RocketMQ does."""
         replicator = self._replicator
         if not replicator.admitting:
-            # The leader hears this client too, and creates the group where that is allowed.
+            # The leader receives this client's heartbeats too, and creates the group if that is allowed.
             return (
                 self._admission.leader_term.config.creation.auto_create_group
                 or self._admission.state.groups.get(group) is not None
@@ -147,11 +149,11 @@ class ClientProcessor(Feature):
                 return False
             try:
                 await self._admission.apply(self._admission.group_ops(group, unit=unit))
-                # The client asks for the route of its retry topic next.
+                # The client requests its retry topic's route next.
                 await self._registration.published()
             except (NotLeading, Overloaded):
-                # Leadership moved, or the group is busy: the heartbeat counts, the next one creates the group.
-                log.debug("consumer group not created now", extra={"group": group})
+                # Leadership moved or the log is busy. Accept the heartbeat, and let the next one create the group.
+                log.debug("cannot create the consumer group yet", extra={"group": group})
         return True
 
     def _enter(self, request: Request, data: HeartbeatData, consumer: ConsumerData, login: Login | None) -> bool:
@@ -177,8 +179,8 @@ class ClientProcessor(Feature):
             seen=trio.current_time(),
         )
 
-    def _refuse_odd(self, request: Request, data: HeartbeatData, consumer: ConsumerData) -> None:
-        """`strictSubscription`: refuse a client whose subscription differs from its group's, or whose id is in use."""
+    def _enforce_strict_subscription(self, request: Request, data: HeartbeatData, consumer: ConsumerData) -> None:
+        """Enforce `strictSubscription`: reject a client with a conflicting subscription or a duplicate id."""
         group = self._clients.consumer_group(consumer.groupName)
         if group is None:
             return
@@ -189,14 +191,14 @@ class ClientProcessor(Feature):
         if odd := group.odd(newcomer):
             topic, texts = next(iter(odd.items()))
             problem = (
-                f"client {data.clientID} subscribes to {topic} differently than the rest of the consumer group"
-                f" {consumer.groupName} ({' / '.join(texts)}): give every member the same subscriptions,"
-                " or this one a group of its own (strictSubscription is on)"
+                f"client {data.clientID} subscribes to {topic} differently from the rest of consumer group "
+                f"{consumer.groupName} ({' / '.join(texts)}): give every member the same subscriptions, or move "
+                "this client to its own group (strictSubscription is on)"
             )
         elif self._clients.doubles.others(data.clientID, request.reply):
             problem = (
-                f"client id {data.clientID} is in use by another client of {consumer.groupName}:"
-                " give each client an id (instance name) of its own (strictSubscription is on)"
+                f"client id {data.clientID} is in use by another client of {consumer.groupName}: give each client "
+                "a unique id (instance name) (strictSubscription is on)"
             )
         if problem:
             left = self._clients.unregister(request.reply, consumer_group=consumer.groupName, producer_group="")
@@ -206,13 +208,13 @@ class ClientProcessor(Feature):
 
     @route(RequestCode.UNREGISTER_CLIENT, pool="client", needs=Needs.NOTHING, right=LEAVE)
     async def unregister(self, request: Request) -> bytes:
-        """Code 35: one group of one client goes."""
+        """Remove a client from one consumer or producer group."""
         header = UnregisterClientHeader.from_ext(request.ext)
         changed = self._clients.unregister(
             request.reply, consumer_group=header.consumer_group, producer_group=header.producer_group
         )
         if header.consumer_group:
-            # Replicas pass goodbyes on as oneway requests, which clients do not send.
+            # Replicas forward departures as oneway requests, whereas clients expect a response.
             self._members.left(
                 header.consumer_group,
                 header.client_id,
@@ -223,7 +225,7 @@ class ClientProcessor(Feature):
 
     @route(RequestCode.CHECK_CLIENT_CONFIG, pool="client", needs=Needs.NOTHING, right=CHECK)
     async def check_client(self, request: Request) -> bytes:
-        """Code 46: may this client subscribe so?"""
+        """Validate a subscription's filter expression."""
         body = CheckClientRequest.from_json(request.command.body)
         wanted = body.subscription
         check_type(self._config, wanted.expressionType)
@@ -235,7 +237,7 @@ class ClientProcessor(Feature):
 
     @hot_route(RequestCode.HELLO, decoder=decode_hello, needs=Needs.NOTHING, right=OPEN)
     def hello(self, request: TypedRequest[HelloHeader], reply: ReplyTo) -> bytes:
-        """Code 9000: what both sides can do. From now on this connection may get trimq extensions."""
+        """Negotiate capabilities. After this, the broker may use trimq's protocol extensions on the connection."""
         hello = Hello.from_json(request.body) if request.body else Hello()
         offered = {*hello.features, *request.header.features.split(",")}
         if hasattr(reply, "data"):
@@ -250,7 +252,7 @@ class ClientProcessor(Feature):
         return encode_response(request.opaque, request.serialize, ResponseCode.SUCCESS, ext, body=own.to_json())
 
     def _evict_unauthorised(self) -> None:
-        """Accounts changed: remove the members whose next heartbeat would be refused."""
+        """Remove the members whose next heartbeat would be rejected, after accounts have changed."""
         clients, may_stay = self._clients, self._access.may_stay
         for name in clients.producer_groups():
             for producer in clients.producers(name):
@@ -264,7 +266,7 @@ class ClientProcessor(Feature):
 
     @on_connection_closed
     def closed(self, link: ClientLink) -> None:
-        """A connection ended: its client is gone."""
+        """Unregister the clients of a closed connection."""
         ids = self._clients.ids_of(link)
         changed = self._clients.closed(link)
         if changed:
@@ -272,10 +274,10 @@ class ClientProcessor(Feature):
 
 
 class Housekeeping(Feature):
-    """The slow loop of one replica."""
+    """The periodic maintenance of one replica."""
 
     def __init__(self, replica: ReplicaContext, members: GroupMembers, rates: Rates, mark: Callable[[], None]) -> None:
-        """`mark` is called now and then, for figures of the last minute."""
+        """`mark` is called on each pass, to keep the statistics of the last minute."""
         super().__init__(replica)
         self._members = members
         self._rates = rates
@@ -283,11 +285,11 @@ class Housekeeping(Feature):
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Work until cancelled."""
+        """Run until cancelled."""
         task_status.started()
         while True:
             now = trio.current_time()
-            # Days are local ones, as operators and deleteWhen count them.
+            # Days are in local time, as for operators and deleteWhen.
             day = datetime.fromtimestamp(self._clock.wall_ms() / 1000).toordinal()
             self._rates.sample(now, self._counters, day=day)
             self._mark()

@@ -1,11 +1,12 @@
-"""Locks a replica whose group has no accounts although its cluster does.
+"""Locks a replica whose replica group has no accounts although its cluster does.
 
-Accounts are stored in each group's log, so a new group, a group that was down when the first account was created, and
-a replica with an empty disk all start without any. Such a replica learns that it needs them from another replica in its
-process (a *neighbour*), from a name server, or from its own configuration. It then serves no client until its log has
-an account. The leader copies the cluster's accounts (`broker.features.catalog.copying`), or an operator does.
+Accounts are stored in each replica group's log, so a new group, a group that was down when the first account was
+created, and a replica with an empty disk all start without any. Such a replica detects that it needs them from another
+replica in its process (a *neighbour*), from a name server, or from its own configuration. It then serves no clients
+until its log has an account. The leader copies the cluster's accounts (`broker.features.catalog.copying`), or an
+operator does.
 
-A group whose last account was deleted is open on purpose. Its audit trail tells it from a new one.
+A replica group whose last account was deleted is deliberately open. Its audit trail distinguishes it from a new one.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ __all__ = ["ClusterAccounts"]
 log = logging.getLogger(__name__)
 
 ListEntries = Callable[[Collection[str]], Awaitable[list[CatalogEntry]]]
-"""`Catalog.entries`."""
+"""The type of `Catalog.entries`."""
 
 
 class ClusterAccounts(Feature):
-    """One per replica. `hosted` is the list of those that run in this process, shared by all of them."""
+    """The account lock of one replica. `hosted` is the shared list of all instances in this process."""
 
     def __init__(self, replica: ReplicaContext, hosted: list[ClusterAccounts], registration: Registration) -> None:
         super().__init__(replica)
@@ -45,7 +46,7 @@ class ClusterAccounts(Feature):
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Be a neighbour until cancelled. Start it when `Access` knows whether the log has accounts."""
+        """Act as a neighbour until cancelled. Start this only after `Access` has loaded the log's accounts."""
         config = self._config
         self._hosted.append(self)
         try:
@@ -64,7 +65,7 @@ class ClusterAccounts(Feature):
             await self._registration.published()
 
     def neighbour_catalogs(self) -> dict[str, ListEntries | None]:
-        """The other replica groups of the cluster in this process; None for one that is not up to date."""
+        """Return the catalogs of the cluster's other replica groups in this process, with None for a stale one."""
         return {each._config.broker_name: each.catalog if each._is_current() else None for each in self._of_cluster()}
 
     def has_neighbour_with_accounts(self) -> bool:
@@ -100,7 +101,9 @@ class ClusterAccounts(Feature):
     def _lock(self) -> None:
         if self._access.locked or self._has_history():
             return
-        log.info("no client is served until this group has accounts", extra={"broker": self._config.broker_name})
+        log.info(
+            "not serving clients until this replica group has accounts", extra={"broker": self._config.broker_name}
+        )
         self._access.locked = True
         self.was_locked.set()
         for notify in self._state.on_accounts:  # ends memberships and held requests

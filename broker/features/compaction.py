@@ -1,15 +1,16 @@
-"""Compaction: the leader keeps the newest message of each key of a topic with `cleanup.policy=COMPACTION`.
+"""Compaction: the leader keeps the newest message for each key in a topic with `cleanup.policy=COMPACTION`.
 
-A *pass* reads one queue from its beginning and appends what survives to the log, in blocks (op 51). From then on every
-replica serves those offsets from the blocks, and retention may take the originals (docs/decisions/0022).
+A *pass* reads one queue from its start and appends the surviving messages to the log, in blocks (op 51). From then on,
+every replica serves those offsets from the blocks, and retention may delete the originals (docs/decisions/0022).
 
-A pass may end anywhere. Each block stands for itself, and they are written from low offsets to high ones, so a key's
-older values are gone before its tombstone is. The next leader begins anew.
+A pass may be interrupted at any point, and the next leader starts again. Each block is self-contained, and blocks are
+written in offset order, so a key's older values are removed before its tombstone is.
 
-Producers can be faster than passes, and then no disk is large enough. So sends to compacted topics spend *credit*,
-which each look renews and which passes earn by reading.
+If producers were faster than compaction, any disk would fill up. For backpressure, sends to compacted topics spend
+*credit*, which each poll resets and which passes earn by reading.
 
-Keys and tombstones are RocketMQ's: the whole of KEYS is the key, within one queue, and an empty body deletes it.
+Keys and tombstones follow RocketMQ: the whole KEYS property is the key, its scope is one queue, and an empty body
+deletes it.
 """
 
 from __future__ import annotations
@@ -42,23 +43,26 @@ Ts = TypeVarTuple("Ts")
 POLL_INTERVAL_S: Final = 5.0
 BUSY_PAUSE_S: Final = 0.05
 QUEUES_AT_ONCE: Final = 16
-"""Their messages lie in the same entries, so side by side they share each read from the disk."""
+"""The number of queues compacted concurrently. Their messages are in the same entries, so they share disk reads."""
 KEYS_MAX: Final = 250_000
-"""Changed keys that these passes take in together, at about 130 bytes of memory each. Later ones go on from there."""
+"""The limit on changed keys that concurrent passes track, at about 130 bytes each. Later passes handle the rest."""
 NEW_BYTES_MIN: Final = 1 << 20
-"""Less than this is not worth a pass for its size alone."""
+"""The minimum amount of new data that triggers a pass by size alone."""
 GROWTH: Final = 3
-"""Blocks are written anew when the log has grown by a segment and so many times the size of all of them."""
+"""Blocks are rewritten when the log has grown by one segment plus this multiple of the total size of all blocks."""
 BLOCK_BYTES: Final = 64 << 10
 BLOCKS_IN_FLIGHT: Final = 8
 READ_COUNT: Final = 512
 READ_BYTES: Final = 512 << 10
 GAP_MAX: Final = 64
-"""Reading so many superseded messages costs less than beginning another read."""
+"""The most superseded messages to read through, because that is cheaper than starting another read."""
 CREDIT_BYTES: Final = 64 << 20
-"""What producers may send from one look on. When half of it is spent, the next look does not wait for its time."""
+"""The credit after each poll. Once half of it is spent, the next poll starts early."""
 READ_PER_CREDIT: Final = 4
-"""A pass reads what is new twice at most, so meanwhile half as much may come: a backlog shrinks from pass to pass."""
+"""The bytes that a pass must read to earn one byte of credit.
+
+A pass reads new data at most twice, so at most half as much arrives meanwhile, and a backlog shrinks with each pass.
+"""
 
 
 class Compaction(Feature):
@@ -67,31 +71,32 @@ class Compaction(Feature):
     def __init__(self, replica: ReplicaContext) -> None:
         super().__init__(replica)
         self._capacity = 0
-        """What the running passes have left of `KEYS_MAX`."""
+        """The part of `KEYS_MAX` that the running passes have not used."""
         self._credit = CREDIT_BYTES
-        self._hurry = trio.Event()
+        self._poll_now = trio.Event()
 
     def spend(self, size: int) -> None:
-        """So many bytes are about to be stored in a compacted topic. Raises `Overloaded`."""
+        """Spend credit for `size` bytes that are about to be stored in a compacted topic. Raises `Overloaded`."""
         if self._credit <= 0:
             self._counters.compaction_refusals += 1
-            raise Overloaded("compacted topics are written faster than they are compacted")
+            raise Overloaded("compaction cannot keep up with the writes to compacted topics")
         self._credit -= size
         if self._credit < CREDIT_BYTES // 2:
-            self._hurry.set()
+            self._poll_now.set()
 
     @leader_task
     async def run_term(self) -> None:
-        """Until cancelled."""
+        """Compact queues until cancelled."""
         for info in self._state.topics.all():
             if info.attributes.get(CLEANUP_POLICY) != info.op.attributes.get(CLEANUP_POLICY):
                 log.warning(
-                    "a topic is not compacted: a version without compaction made it", extra={"topic": info.name}
+                    "not compacting a topic because it was created by a version without compaction",
+                    extra={"topic": info.name},
                 )
         while True:
             with trio.move_on_after(POLL_INTERVAL_S):
-                await self._hurry.wait()
-            self._credit, self._hurry = CREDIT_BYTES, trio.Event()
+                await self._poll_now.wait()
+            self._credit, self._poll_now = CREDIT_BYTES, trio.Event()
             queues = self._state.compacted
             reach = self._store.log.segment_bytes + GROWTH * sum(blocks.size for blocks in queues.values())
             due = [each for each in sorted(queues.items()) if await self._tried(self._is_due, *each, reach)]
@@ -102,19 +107,19 @@ class Compaction(Feature):
                         nursery.start_soon(self._tried, self._compact, key, blocks)
 
     async def _tried(self, work: Callable[[int, *Ts], Awaitable[object]], key: int, *more: *Ts) -> object:
-        """What the work for a queue gives; None when it fails, and the next look tries again."""
+        """Run `work` for a queue and return its result, or None if it fails. The next poll retries it."""
         try:
             return await work(key, *more)
-        except Exception as error:  # one queue must not keep the others from being compacted
+        except Exception as error:  # one failing queue must not block the others
             expected = isinstance(error, LookupError | StoreError | OSError | ReplicatorError | Refused)
             self._counters.task_failures += not expected
             if self._replicator.is_ready and (topic := self._state.topics.by_id.get(tid_of(key))):
                 place = {"topic": topic.name, "queue": queue_of(key), "error": str(error)}
-                log.warning("a queue is not compacted this time", extra=place, exc_info=not expected)
+                log.warning("cannot compact a queue, will retry", extra=place, exc_info=not expected)
             return None
 
     async def _is_due(self, key: int, blocks: Blocks, reach: int) -> bool:
-        """Whether a queue holds more than `reach` bytes of the log back, has doubled, or has changes that grow old."""
+        """Return whether a queue pins more than `reach` bytes of the log, has doubled, or has old changes."""
         await trio.lowlevel.checkpoint()
         store = self._store
         oldest = await store.queues.oldest_position(key)
@@ -128,14 +133,17 @@ class Compaction(Feature):
         return self._clock.wall_ms() - await store.store_time(key, blocks.end) >= store.config.retention.reserved_ms / 2
 
     async def _compact(self, key: int, blocks: Blocks) -> None:
-        """One pass. Raises `StoreError`, `OSError`, and as `Admission.apply`."""
+        """Run one pass. Raises `StoreError`, `OSError` and the errors of `Admission.apply`."""
         free, total = self._store.space
         if total and free < blocks.size:
-            raise StoreError(f"its {blocks.size} bytes have to be written anew, and {free} are free: make room")
+            raise StoreError(
+                f"compaction must rewrite {blocks.size} bytes, but only {free} are free: free up disk space"
+            )
         clean = blocks.end
         newest, end = await self._newest(key, clean)
         offsets = sorted(newest.values())
-        # A reader that got a value must meet its tombstone: that outlasts the value by a pass, and by half this time.
+        # A reader that saw a value must also see its tombstone, so a tombstone outlives the value by one pass and by
+        # half the retention time.
         forget_before_ms = self._clock.wall_ms() - self._store.config.retention.reserved_ms
         most = min(BLOCK_BYTES, self._store.log.segment_bytes // 8)
         held = bytearray()
@@ -146,7 +154,7 @@ class Compaction(Feature):
                 offset = head.queue_offset
                 if offset >= end or newest.get(_identity(head), offset) != offset:
                     continue
-                # The last message stays whatever it is: with it a consumer reaches the end of the queue.
+                # Always keep the last message, so that consumers can reach the end of the queue.
                 old = offset < min(clean, end - 1) and head.store_ms < forget_before_ms
                 if old and not unpack_record(data, head.at, check_body=False).body:
                     continue
@@ -161,7 +169,7 @@ class Compaction(Feature):
         self._counters.compactions += 1
 
     async def _newest(self, key: int, at: int) -> tuple[dict[bytes, int], int]:
-        """The newest offset of each key from `at` on, and up to where that holds."""
+        """Return the newest offset of each key from `at` on, and the offset at which the scan stopped."""
         newest: dict[bytes, int] = {}
         end = self._store.queues.next_offset(key)
         while at < end and (self._capacity > 0 or not newest):
@@ -173,11 +181,11 @@ class Compaction(Feature):
         return newest, at
 
     async def _read(self, key: int, at: int, count: int) -> tuple[bytes, int]:
-        """Some records from an offset on, and where to read on."""
+        """Read a batch of records from an offset. Return them and the next offset."""
         await trio.lowlevel.checkpoint()
         found = await self._store.get_from_disk(key, at, count, READ_BYTES, None)
         if not found.count:
-            raise StoreError(f"offset {at} cannot be read")
+            raise StoreError(f"cannot read offset {at}")
         data = b"".join(found.parts)
         self._credit += len(data) // READ_PER_CREDIT
         return data, found.next_offset
@@ -198,7 +206,7 @@ class Compaction(Feature):
 
 
 def _next_run(offsets: list[int], at: int) -> tuple[int, int]:
-    """The first of these offsets from `at` on, and how many messages to read for it and its close neighbours."""
+    """Return the first of `offsets` at or after `at`, and how many messages to read to cover it and those nearby."""
     row = bisect_left(offsets, at)
     first = last = offsets[row]
     for offset in offsets[row + 1 : row + READ_COUNT]:
@@ -209,6 +217,10 @@ def _next_run(offsets: list[int], at: int) -> tuple[int, int]:
 
 
 def _identity(head: RecordHead) -> bytes:
-    """A message's key, in 16 bytes. One without a key, delayed since before its topic was made, replaces no other."""
+    """Return a 16-byte hash of a message's key.
+
+    A message without a key, which was delayed since before its topic was created, is identified by its offset and
+    replaces no other.
+    """
     key = properties.get(head.properties, b"KEYS")
     return blake2b(key, digest_size=16).digest() if key else head.queue_offset.to_bytes(8, "big")

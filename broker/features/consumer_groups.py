@@ -1,27 +1,29 @@
-"""Consumer group coordination: members, departures and queue locks, kept through a failover.
+"""Consumer group coordination: members, departures and queue locks, all of which survive a failover.
 
-**Members** (`GroupMembers`). Every replica sees the clients that heartbeat to it. The ready leader answers consumer
-lists, sends change notices (40) and logs each group's member set on change, at most once a second per group (op 9). A
-new leader joins its own live table with the logged sets for 35 s (clients heartbeat every 30 s) and then drops those
-that stayed silent: consumer lists stay whole through a failover, and no consumer takes queues that have an owner.
+**Members** (`GroupMembers`). Every replica tracks the clients that send it heartbeats. The ready leader serves consumer
+lists, sends change notifications, and logs each group's member set when it changes, at most once per second (op 9). For
+35 s, a new leader merges the logged sets with its own live table (clients send a heartbeat every 30 s), and then drops
+the members that stayed silent. Consumer lists therefore stay complete through a failover, and no consumer takes over
+queues that still have an owner.
 
-A gRPC client is connected to one replica only. Where it shares queues with members that pull, it asks the leader for
-its share every few seconds, and counts as a member for 35 s from then: else the leaders of a topic's replica groups
-would have different lists, and some queues two readers, others none.
+A gRPC client is connected to only one replica. If it shares queues with members that pull, it requests its assignment
+from the leader every few seconds, and counts as a member for 35 s after each request. Otherwise the leaders of a
+topic's replica groups would have different lists, leaving some queues with two readers and others with none.
 
-A notice makes every member ask for the list, so n members that join one by one would cost n² notices and lists. The
-first change is told at once; what changes in the next moments, five milliseconds for each member, is told together.
+A notification makes every member request the list, so n members joining one by one would cost n² notifications and
+lists. The first change is therefore sent immediately, and further changes are coalesced for five milliseconds per
+member.
 
-**Departures.** A client unregisters from every broker it has a connection to, and closes. The leader drops
-it from its consumer group and logs the rest. Around a change of leaders that is not enough: the old leader may have no
-majority left to log it with, and the new one, which was started a moment ago, had no connection over which to hear it.
-It would wait for the member for as long as for all that it inherits, and the member's queues would have no reader
-meanwhile. So a replica that does not lead passes a departure on, like any request for the leader; and every replica
-remembers what it heard for as long as inherited members count.
+**Departures.** A client unregisters from every broker that it is connected to, and disconnects. The leader removes it
+from its consumer group and logs the remaining members. Around a failover that is not enough: the old leader may have
+lost the majority needed to log the change, and a new leader that has just started never had a connection to the client.
+It would wait the full 35 s for the member, whose queues would have no reader in the meantime. So a follower forwards a
+departure like any request for the leader, and every replica remembers departures for as long as inherited members
+count.
 
-**Queue locks** (`Leases`) of orderly consumption, as the ready leader serves them. Owners are in the log (op 10),
-leases in memory: `broker.metadata.locks` has both tables and the rule. This service starts the leases with each term,
-logs changes of owner, and answers only when they are applied.
+**Queue locks** (`Leases`) for ordered consumption are served by the ready leader. Their owners are in the log (op 10)
+and their leases in memory (see `broker.metadata.locks` for both tables and the rule). This service starts the leases
+with each term, logs changes of owner, and responds only once they are applied.
 """
 
 from __future__ import annotations
@@ -51,16 +53,16 @@ __all__ = ["INHERIT_S", "PERIOD_S", "Departures", "GroupMembers", "Leases"]
 log = logging.getLogger(__name__)
 
 INHERIT_S = 35.0
-"""How long logged members count without a heartbeat at the new leader: one heartbeat period and a little."""
+"""How long a new leader keeps logged members without a heartbeat: slightly more than one heartbeat interval."""
 CONFLICT_CHARS_MAX = 300
 PERIOD_S = 1.0
-"""Member sets are logged at most so often."""
+"""The minimum interval between writes of member sets to the log."""
 PAUSE_PER_MEMBER_S = 0.005
-"""A group's members hear of changes at most so often, times their number."""
+"""The minimum interval between a group's change notifications, per member."""
 
 
 class Leases(Component):
-    """The lock service of one replica; works between `begin_term` and `end_term`."""
+    """The lock service of one replica. It is usable between `begin_term` and `end_term`."""
 
     def __init__(self, admission: Admission, members: GroupMembers) -> None:
         self._admission = admission
@@ -69,7 +71,7 @@ class Leases(Component):
 
     @on_term_begin
     def begin_term(self) -> None:
-        """This replica became the ready leader: every lock in the log gets a full lease."""
+        """Give every lock in the log a full lease, now that this replica is the ready leader."""
         self._leases = LockLeases(self._admission.view.tables.locks, trio.current_time())
 
     @on_term_end
@@ -77,10 +79,10 @@ class Leases(Component):
         self._leases = None
 
     async def lock(self, gid: int, client: str, keys: Sequence[int]) -> list[int]:
-        """Take or renew the locks of these queue keys; returns those that `client` owns now.
+        """Acquire or renew the locks on these queue keys, and return the keys that `client` now owns.
 
-        Returns after a change of owner is applied. Raises NotLeader when leadership ends meanwhile; the client asks
-        again, which is harmless.
+        Wait until any change of owner is applied. Raises `NotLeading` if leadership is lost meanwhile, which the client
+        can safely retry.
         """
         info = self._admission.view.tables.groups.by_id.get(gid)
         there = frozenset(self._members.consumer_ids(info.name)) if info is not None else frozenset()
@@ -94,13 +96,13 @@ class Leases(Component):
         return result.granted
 
     async def unlock(self, gid: int, client: str, keys: Sequence[int]) -> None:
-        """Give locks back; those of other owners are left alone. Returns when applied."""
+        """Release the locks that `client` owns among these, and wait until that is applied."""
         freed = self._current().unlock(gid, client, list(dict.fromkeys(keys)))
         if freed:
             await self._admission.apply([LocksPut(gid, "", [(tid_of(key), queue_of(key)) for key in freed])])
 
     def holder(self, gid: int, key: int) -> str:
-        """The client whose lock on a queue has not ended; else empty."""
+        """Return the client that holds an unexpired lock on a queue, or ""."""
         owner = self._admission.view.tables.locks.owner(gid, key)
         return owner if owner and trio.current_time() < self._current().deadline(gid, key) else ""
 
@@ -115,20 +117,20 @@ class Leases(Component):
 
 
 class Departures:
-    """What one replica heard in the last `keep_s` seconds; `now` is monotonic."""
+    """The departures that one replica received in the last `keep_s` seconds. `now` is a monotonic clock."""
 
     def __init__(self, forwarder: Forwarder, now: Callable[[], float], keep_s: float) -> None:
         self._forwarder = forwarder
         self._now = now
         self._keep_s = keep_s
-        self._heard: dict[tuple[str, str], float] = {}
-        """(consumer group, client id) → when, oldest first."""
+        self._departed: dict[tuple[str, str], float] = {}
+        """(consumer group, client id) → time of departure, oldest first."""
 
-    def heard(self, group: str, client_id: str, *, pass_on: bool) -> None:
-        """A consumer left its group. `pass_on`: another replica leads, or will in a moment."""
+    def record(self, group: str, client_id: str, *, pass_on: bool) -> None:
+        """Record that a consumer left its group. With `pass_on`, forward that to the current or next leader."""
         self._forget_old()
-        self._heard.pop((group, client_id), None)
-        self._heard[group, client_id] = self._now()
+        self._departed.pop((group, client_id), None)
+        self._departed[group, client_id] = self._now()
         if pass_on:
             header = UnregisterClientHeader(client_id=client_id, consumer_group=group)
             self._forwarder.notify(
@@ -136,24 +138,24 @@ class Departures:
             )
 
     def all(self) -> dict[str, set[str]]:
-        """Consumer group → the client ids that left it. Those that came back since are in the live table."""
+        """Return the client ids that left, by consumer group. Any that have rejoined are also in the live table."""
         self._forget_old()
         left: dict[str, set[str]] = {}
-        for group, client_id in self._heard:
+        for group, client_id in self._departed:
             left.setdefault(group, set()).add(client_id)
         return left
 
     def _forget_old(self) -> None:
         since = self._now() - self._keep_s
-        while self._heard:
-            key, when = next(iter(self._heard.items()))
+        while self._departed:
+            key, when = next(iter(self._departed.items()))
             if when >= since:
                 return
-            del self._heard[key]
+            del self._departed[key]
 
 
 class GroupMembers(Feature):
-    """Consumer lists and change notices of one replica."""
+    """The consumer lists and change notifications of one replica."""
 
     def __init__(self, replica: ReplicaContext, departures: Departures) -> None:
         super().__init__(replica)
@@ -161,38 +163,38 @@ class GroupMembers(Feature):
         self._notify_changes = self._config.notify_ids_changed
         self._inherited: dict[str, set[str]] = {}
         self._requesting: dict[str, dict[str, float]] = {}
-        """Consumer group → members that asked for their share → until when that counts."""
-        self._had_their_time = False
-        """Drop inherited members that have not sent a heartbeat by now."""
+        """Consumer group → member that requested its assignment → when that membership expires."""
+        self._inherited_expired = False
+        """Whether the inherited members' time to send a heartbeat has run out."""
         self._dirty: dict[str, None] = {}
         self._wake = trio.Event()
         self._opaque = 0
         self._reported: dict[str, float] = {}
-        """Consumer group → until when its next change waits for others."""
-        self._untold: dict[str, None] = {}
-        """Groups with changes that wait."""
+        """Consumer group → the earliest time for its next notification."""
+        self._unnotified: dict[str, None] = {}
+        """The consumer groups with a pending notification."""
         self._wait = trio.Event()
         self._conflicts: dict[str, dict[str, tuple[str, ...]]] = {}
         self._doubled: frozenset[str] = frozenset()
 
-    # --- called by processors and by the connection's end, synchronously
+    # --- called synchronously by request handlers and when a connection closes
 
     def consumer_ids(self, group: str) -> list[str]:
-        """The client ids of a consumer group, sorted: live ones, and those heard of while they count."""
+        """Return a consumer group's sorted client ids: connected, inherited, or recently requesting an assignment."""
         live = self._clients.consumer_group(group)
         ids = live.client_ids if live is not None else []
         others = {*self._inherited.get(group, ()), *self._requesting.get(group, ())}
         return sorted({*ids, *others}) if others else list(ids)
 
-    def asks(self, group: str, client_id: str) -> None:
-        """A member asks for its share, at whichever replica it is connected."""
+    def note_assignment_request(self, group: str, client_id: str) -> None:
+        """Record that a member requested its assignment. It may be connected to any replica."""
         known = client_id in self.consumer_ids(group)
         self._requesting.setdefault(group, {})[client_id] = trio.current_time() + INHERIT_S
         if not known:
             self.changed([group])
 
     def expire_queries(self) -> None:
-        """Every now and then: drop those that ask no more."""
+        """Drop the members that no longer request their assignment. Called periodically."""
         now = trio.current_time()
         for group, requesting in list(self._requesting.items()):
             if silent := [each for each, until in requesting.items() if until <= now]:
@@ -201,9 +203,9 @@ class GroupMembers(Feature):
                 del self._requesting[group]
 
     def changed(self, groups: Iterable[str], *, gone: Iterable[str] = ()) -> None:
-        """Membership or subscriptions of these consumer groups changed; `gone` are client ids that left.
+        """Record that the members or subscriptions of these consumer groups changed. `gone` lists departed client ids.
 
-        On the ready leader every member is notified, the newcomer included.
+        The ready leader notifies every member, including a new one.
         """
         left = set(gone)
         for group in groups:
@@ -218,8 +220,12 @@ class GroupMembers(Feature):
         self._wake.set()
 
     def left(self, group: str, client_id: str, *, was_live: bool, passed_on: bool) -> None:
-        """A consumer said goodbye to its group: `was_live` here, or to another replica, which passed it on."""
-        self._departures.heard(group, client_id, pass_on=not (passed_on or self._replicator.admitting))
+        """Record that a consumer unregistered.
+
+        `was_live` means that it was connected to this replica, and `passed_on` that another replica forwarded the
+        request.
+        """
+        self._departures.record(group, client_id, pass_on=not (passed_on or self._replicator.admitting))
         if was_live or client_id in self._inherited.get(group, ()) or client_id in self._requesting.get(group, ()):
             self.changed([group], gone=[client_id])
 
@@ -227,24 +233,24 @@ class GroupMembers(Feature):
         if trio.current_time() >= self._reported.get(group, 0.0):
             self._notify(group)
         else:
-            self._untold[group] = None
+            self._unnotified[group] = None
             self._wait.set()
 
-    async def _notify_untold(self) -> None:
-        """Tell what was gathered, each group in its time."""
+    async def _notify_pending(self) -> None:
+        """Send each group's coalesced notification when it is due."""
         while True:
             await self._wait.wait()
             now = trio.current_time()
-            for group in [each for each in self._untold if self._reported.get(each, 0.0) <= now]:
+            for group in [each for each in self._unnotified if self._reported.get(each, 0.0) <= now]:
                 self._notify(group)
-            if self._untold:
-                await trio.sleep_until(min(self._reported[each] for each in self._untold))
+            if self._unnotified:
+                await trio.sleep_until(min(self._reported[each] for each in self._unnotified))
             else:
                 self._wait = trio.Event()
                 self._reported = {group: until for group, until in self._reported.items() if until > now}
 
     def _notify(self, group: str) -> None:
-        self._untold.pop(group, None)
+        self._unnotified.pop(group, None)
         found = self._clients.consumer_group(group)
         if found is None or found.broadcast or not self._notify_changes:
             return
@@ -270,8 +276,8 @@ class GroupMembers(Feature):
         conflicts = found.conflicts() if found is not None else {}
         if conflicts and self._conflicts.get(group) != conflicts:
             log.warning(
-                "members of one consumer group subscribe differently; each gets what it asked for, and what only some"
-                " want is passed by in the queues of the others: give every member the same subscriptions",
+                "members of a consumer group have different subscriptions, so messages that only some subscribe "
+                "to are skipped in the queues of the others: give every member the same subscriptions",
                 extra={"group": group, "subscriptions": conflicts},
             )
         if conflicts:
@@ -281,11 +287,11 @@ class GroupMembers(Feature):
 
     @property
     def conflicts(self) -> Mapping[str, Mapping[str, tuple[str, ...]]]:
-        """Consumer group → topic → the different things that its members want of it."""
+        """Consumer group → topic → the conflicting subscriptions of its members."""
         return self._conflicts
 
     def losing_conflict(self, group: str) -> str:
-        """Describe a difference between members that makes the group lose messages; empty if there is none.
+        """Describe a subscription conflict that makes the group lose messages, or return "" if there is none.
 
         Broadcast members do not share messages, and members that pop may read different topics.
         """
@@ -299,11 +305,11 @@ class GroupMembers(Feature):
 
     @property
     def doubled(self) -> frozenset[str]:
-        """Client ids that were last found on several connections."""
+        """The client ids that the last check found on several connections."""
         return self._doubled
 
     def warnings(self, group: str) -> list[str]:
-        """What an operator should know about a consumer group, in sentences."""
+        """Return warnings about a consumer group for operators, one sentence each."""
         declared = [
             f"members subscribe differently to {topic}: {' / '.join(texts)}"
             for topic, texts in self._conflicts.get(group, {}).items()
@@ -311,17 +317,18 @@ class GroupMembers(Feature):
         found = self._clients.consumer_group(group)
         ids = set(found.client_ids) if found is not None else set()
         return declared + [
-            f"client id {each} is used by several clients: they take the same queues, others are read by nobody"
+            f"client id {each} is used by several clients, so they read the same queues and other queues have no "
+            "consumer"
             for each in sorted(self._doubled & ids)
         ]
 
     def check_duplicate_ids(self) -> None:
-        """Every now and then: which client ids are used twice?"""
+        """Log a warning for each newly duplicated client id. Called periodically."""
         doubled = frozenset(self._clients.doubles.all())
         for client_id in sorted(doubled - self._doubled):
             log.warning(
-                "one client id is used by several clients: in a consumer group they take the same queues, and others"
-                " are read by nobody: give each client an id (instance name) of its own",
+                "several clients use the same client id, so in a consumer group they read the same queues and "
+                "other queues have no consumer: give each client a unique id (instance name)",
                 extra={"client": client_id},
             )
         self._doubled = doubled
@@ -330,27 +337,27 @@ class GroupMembers(Feature):
 
     @leader_task
     async def run_term(self) -> None:
-        """Log member sets while this replica is the ready leader; the caller cancels it when that ends."""
+        """Write member sets to the log while this replica is the ready leader. Cancelled when the term ends."""
         self._inherit()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._notify_untold)
+            nursery.start_soon(self._notify_pending)
             while True:
                 await self._wake.wait()
                 self._wake = trio.Event()
                 self.log_sets()
                 await trio.sleep(PERIOD_S)
-                if self._inherited and self._had_their_time:
+                if self._inherited and self._inherited_expired:
                     self._drop_silent()
 
     @leader_task
     async def expire_inherited(self) -> None:
-        """Wake the loop when the inherited members have had their time."""
+        """Wake the loop when the inherited members expire."""
         await trio.sleep(INHERIT_S)
-        self._had_their_time = True
+        self._inherited_expired = True
         self._wake.set()
 
     def _inherit(self) -> None:
-        self._had_their_time = False
+        self._inherited_expired = False
         self._inherited.clear()
         left = self._departures.all()
         for gid, logged in self._state.members.all():
@@ -364,8 +371,8 @@ class GroupMembers(Feature):
 
     @on_term_end
     def end_term(self) -> None:
-        """Not the leader any more: whoever leads next inherits from the log. What waits to be told is told now."""
-        for group in list(self._untold):
+        """Send the pending notifications and drop the inherited members. The next leader inherits from the log."""
+        for group in list(self._unnotified):
             self._notify(group)
         self._inherited.clear()
 
@@ -380,13 +387,13 @@ class GroupMembers(Feature):
             self.changed(silent)
 
     def log_sets(self) -> None:
-        """Put the sets that changed into the log; before the next period when leadership is handed over."""
+        """Write the changed member sets to the log. Also called ahead of time when leadership is transferred."""
         ops: list[Op] = []
         dirty, self._dirty = self._dirty, {}
         for name in dirty:
             info = self._state.groups.get(name)
             if info is None:
-                continue  # not created yet (or deleted): its creation marks it again through the next heartbeat
+                continue  # not created yet, or deleted; the heartbeat that creates it marks it dirty again
             found = self._clients.consumer_group(name)
             ids = () if found is not None and found.broadcast else tuple(self.consumer_ids(name))
             if tuple(self._state.members.get(info.gid) or ()) != ids:
@@ -396,5 +403,5 @@ class GroupMembers(Feature):
         try:
             self._admission.put_ops(ops)
         except (NotLeading, Overloaded, Refused):
-            # Logged with the next change, or by the next leader; lists of this leader are right meanwhile.
+            # Retry with the next change, or leave it to the next leader. This leader's lists stay correct meanwhile.
             self._dirty.update(dirty)

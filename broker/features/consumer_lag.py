@@ -1,9 +1,9 @@
-"""How far consumer groups are behind, for the metrics pages: in messages, in bytes, and by the age of the oldest one.
+"""Consumer lag for the metrics pages: in messages, in bytes, and as the age of the oldest message.
 
-The leader reports the backlog of every subscription, with members or without: a group is in trouble when they are gone.
+The leader reports the backlog of every subscription, even one without members, since that is when lag matters most.
 
-All is computed on request. That may need the disk, so a task of its own does it, and a page makes do with what is in
-memory when the task is late: a disk that hangs must not take the metrics that show it.
+Everything is computed on demand. That may need the disk, so a separate task does it, and a scrape falls back to what is
+in memory if that task is late. A hung disk must not take down the metrics that would reveal it.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from trimq.message.names import is_system_group, is_system_topic
 __all__ = ["ConsumerLag"]
 
 READ_S = 2.0
-"""A page waits so long for ages and bytes."""
+"""How long a scrape waits for ages and sizes."""
 PAGES_MAX = 4
-"""Pages that may wait at once."""
+"""The maximum number of queued scrapes."""
 SERIES_MAX = 5_000
-"""Of more groups and topics those are told that are furthest behind."""
+"""The maximum number of group and topic pairs to report. Those with the largest lag are kept."""
 KNOWN_MAX = 100_000
-"""Results of reads that are remembered."""
+"""The maximum number of cached read results."""
 SLICE = 512
-"""Queues between two turns of the other tasks."""
+"""The number of queues to process before yielding to other tasks."""
 
 
 class _Unread(NamedTuple):
-    """Offsets of a queue."""
+    """A range of offsets in one queue."""
 
     key: int
     start: int
@@ -54,7 +54,7 @@ class _Span:
 
     unread: Sequence[_Unread]
     age_ms: int | None
-    """Of the oldest. None, as of `size`: not known yet."""
+    """The age of the oldest message. Like `size`, it is None until it has been read."""
     size: int | None
 
     @classmethod
@@ -63,7 +63,8 @@ class _Span:
         for row, start in starts:
             if start < row.end:
                 oldest, tail = row.queue.stored_at(start), row.queue.tail
-                if oldest is None or oldest[0] != tail.key:  # of what lies before a move only the number is known
+                # for messages stored before a move, only the count is known
+                if oldest is None or oldest[0] != tail.key:
                     return cls((), None, None)
                 unread.append(_Unread(*oldest, tail.bounds()[1]))
         known = None if unread else 0
@@ -77,11 +78,11 @@ class _Lag:
     in_flight: int
     unfinished: _Span
     ready: _Span
-    """Not delivered yet."""
+    """The messages that have not been delivered yet."""
 
     @classmethod
     def of(cls, labels: dict[str, str], rows: Sequence[tuple[QueueBacklog, int]]) -> _Lag:
-        """Each row comes with the offset up to which its queue was pulled."""
+        """Sum up backlog rows, each paired with the offset up to which its queue has been pulled."""
         in_flight, ready = 0, list[tuple[QueueBacklog, int]]()
         for row, pulled in rows:
             delivered = min(row.pending, row.leased + max(0, pulled - max(row.delivered, row.oldest)))
@@ -101,10 +102,10 @@ class _Scrape:
 
 
 class ConsumerLag(Feature):
-    """One per replica."""
+    """Computes the lag metrics of one replica."""
 
     def __init__(self, replica: ReplicaContext, backlog: Backlog, pulled_to: Callable[[str, str, int], int]) -> None:
-        """`pulled_to`: up to which offset a group's members have the messages of a topic's queue."""
+        """`pulled_to(group, topic, queue)` returns the offset up to which the group has received messages."""
         super().__init__(replica)
         self._pulled_to = pulled_to
         self._backlog = backlog
@@ -113,7 +114,7 @@ class ConsumerLag(Feature):
         self._scanned = 0
 
     async def families(self, queues_of: str = "") -> list[Family]:
-        """By group and topic, or queue by queue for one topic; nothing where this replica does not lead."""
+        """Return the lag by group and topic, or by queue for the topic `queues_of`. Empty except on the leader."""
         if not self._replicator.is_ready:
             return []
         scrape = _Scrape(queues_of, trio.Event())
@@ -144,30 +145,31 @@ class ConsumerLag(Feature):
             Family(
                 "rocketmq_consumer_inflight_messages",
                 "gauge",
-                "Messages that were delivered to a consumer group and are not finished.",
+                "Messages delivered to a consumer group but not finished yet.",
                 [(lag.labels, lag.in_flight) for lag in reported],
             ),
             Family(
                 "rocketmq_consumer_ready_messages",
                 "gauge",
-                "Messages that were not delivered to a consumer group yet.",
+                "Messages not yet delivered to a consumer group.",
                 [(lag.labels, lag.messages - lag.in_flight) for lag in reported],
             ),
             Family(
                 "rocketmq_consumer_queueing_latency_milliseconds",
                 "gauge",
-                "Age of the oldest message that was not delivered to a consumer group yet.",
+                "Age of the oldest message not yet delivered to a consumer group.",
                 [(lag.labels, age_ms) for lag in reported if (age_ms := lag.ready.age_ms) is not None],
             ),
             gauge(
                 "trimq_series_left_out",
-                f"Lags beyond the {SERIES_MAX} largest, and those whose age or size was not read in time.",
+                f"Lag series omitted because they are not among the {SERIES_MAX} largest, or their age or size "
+                "was not read in time.",
                 len(lags) - sum(None not in (lag.unfinished.age_ms, lag.unfinished.size) for lag in reported),
             ),
         ]
 
     async def _lags(self, queues_of: str, budget: ScanBudget) -> list[_Lag]:
-        """The largest first."""
+        """Return the lags, largest first."""
         lags: list[_Lag] = []
         for group in list(self._state.groups.all()):
             # The group that records redrives never has a consumer, so its lag must not raise an alert.
@@ -203,12 +205,12 @@ class ConsumerLag(Feature):
             scrape.done.set()
 
     async def _read_details(self, lags: Sequence[_Lag]) -> None:
-        """Ages first, since alerts go by them."""
+        """Fill in ages and sizes. Read the ages first, because alerts depend on them."""
         now_ms = self._clock.wall_ms()
         unfinished = [lag.unfinished for lag in lags if lag.unfinished.unread]
         for span in [*unfinished, *(lag.ready for lag in lags if lag.in_flight and lag.ready.unread)]:
-            with suppress(LookupError, StoreError, OSError):  # deleted meanwhile, or damaged
-                # Store times rise with the position in the log, so one record tells.
+            with suppress(LookupError, StoreError, OSError):  # deleted in the meantime, or corrupt
+                # Store times increase with the log position, so reading one record is enough.
                 _, oldest = min([(await self._once(self._position, *each[:2]), each) for each in span.unread])
                 if stored_ms := await self._once(self._store.store_time, oldest.key, oldest.start):
                     span.age_ms = max(0, now_ms - stored_ms)
@@ -222,7 +224,7 @@ class ConsumerLag(Feature):
         return (await self._store.queues.units(key, offset, 1))[0]
 
     async def _once(self, read: Callable[..., Awaitable[int]], *place: int) -> int:
-        """What is stored at a place never changes: a group that stands still costs no reads."""
+        """Read through a cache. Stored data never changes, so a group that makes no progress costs no reads."""
         await self._share(1)
         key = (read.__name__, *place)
         if not (found := self._known.get(key)):

@@ -1,8 +1,9 @@
-"""Consumers' requests to the leader: group members (38), offsets (14, 29 to 32), queue locks (41, 42).
+"""Consumers' requests to the leader: group members, offsets and queue locks.
 
-Answers that a later one must not contradict (consumer list, committed offset, end of a queue) are given after a
-barrier: leadership confirmed, everything acknowledged so far applied. So no consumer is ever told an older figure than
-another one was (docs/architecture.md, "One read"). A slave whose master is down says what it has (`Leaderless`).
+The consumer list, a committed offset and the end of a queue must never go back in time, so they are served after a read
+barrier: leadership is confirmed, and everything acknowledged so far is applied. No consumer ever gets an older value
+than another did (docs/architecture.md, "One read"). A slave whose master is down responds from its own state
+(`Leaderless`).
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ LOCKS_MAX = 65_536
 
 
 class ConsumerProcessor(Feature):
-    """Serves consumers of one replica. Register all of it for a ready leader."""
+    """Serves the consumer requests of one replica. Requires a ready leader, or for reads a slave without a master."""
 
     def __init__(
         self,
@@ -56,14 +57,12 @@ class ConsumerProcessor(Feature):
 
     @route(RequestCode.GET_CONSUMER_LIST_BY_GROUP, pool="client", needs=Needs.READY_OR_SLAVE, right=USE)
     async def consumer_list(self, request: Request) -> bytes:
-        """Code 38."""
+        """Return the client ids of a consumer group's members."""
         group = ConsumerListHeader.from_ext(request.ext).consumer_group
         await self._barrier()
         ids = self._members.consumer_ids(group)
         if not ids:
-            raise Refused(
-                ResponseCode.SYSTEM_ERROR, f"no consumer for this group, {group}: send a heartbeat, then ask again"
-            )
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"no consumer for this group, {group}: send a heartbeat and retry")
         return request.success(body=ConsumerIdList(consumerIdList=ids).to_json())
 
     @route(
@@ -73,7 +72,10 @@ class ConsumerProcessor(Feature):
         right=see_progress("consumerGroup"),
     )
     async def query_offset(self, request: Request) -> bytes:
-        """Code 14. Without a committed offset: where the group starts if the broker decides that, else 22."""
+        """Return a consumer group's committed offset in a queue.
+
+        If there is none, return the start offset if the broker decides it, and otherwise QUERY_NOT_FOUND.
+        """
         header = QueryOffsetHeader.from_ext(request.ext)
         alone = self._leaderless.alone
         if not alone:
@@ -101,22 +103,22 @@ class ConsumerProcessor(Feature):
                     start = 0
             except (StoreError, OSError) as error:
                 raise Refused(
-                    ResponseCode.SYSTEM_ERROR, f"the index of {header.topic} cannot be read, ask again: {error}"
+                    ResponseCode.SYSTEM_ERROR, f"cannot read the index of topic {header.topic}, try again: {error}"
                 ) from error
             if start is not None:
                 offset = max(start, queue.bounds()[0])
                 if start == 0 or header.set_zero_if_not_found:
                     return request.success(OffsetResponse(offset=offset, provisional=alone, uncommitted=True).to_ext())
-                ext["start"] = str(offset)  # trimq's client may know of an earlier one
+                ext["start"] = str(offset)  # trimq's client may have an earlier start
         raise Refused(
             ResponseCode.QUERY_NOT_FOUND, "Not found, V3_0_6_SNAPSHOT maybe this group consumer boot first", ext
         )
 
     def _resume_offset(self, group: GroupInfo, key: int, request: Request) -> int | None:
-        """The committed offset; for a group that has changed from pop to pull, the offset after the popped messages.
+        """Return the committed offset, or the offset after the popped messages if the group changed from pop to pull.
 
-        Those are acknowledged, or come again through a retry topic when their leases end. A tool, which asks over a
-        connection that nobody consumes over, gets the committed offset.
+        Popped messages are either acknowledged, or redelivered through a retry topic when their leases expire. A tool,
+        recognised by a connection with no registered client, always gets the committed offset.
         """
         committed, leases = self._state.offsets.get(group.gid, key), self._state.pop.queue(group.gid, key)
         members = self._clients.consumer_group(group.name)
@@ -127,7 +129,7 @@ class ConsumerProcessor(Feature):
 
     @route(RequestCode.GET_MAX_OFFSET, pool="client", needs=Needs.READY_OR_SLAVE, right=SEE_TOPIC)
     async def max_offset(self, request: Request) -> bytes:
-        """Code 30: the queue's exclusive end."""
+        """Return the offset after a queue's last message."""
         header = GetMaxOffsetHeader.from_ext(request.ext)
         await self._barrier()
         queue = self._queue(header.topic, header.queue_id)
@@ -139,14 +141,14 @@ class ConsumerProcessor(Feature):
 
     @route(RequestCode.GET_MIN_OFFSET, pool="client", needs=Needs.READY_OR_SLAVE, right=SEE_TOPIC)
     async def min_offset(self, request: Request) -> bytes:
-        """Code 31."""
+        """Return the offset of a queue's oldest retained message."""
         header = GetMinOffsetHeader.from_ext(request.ext)
         queue = self._queue(header.topic, header.queue_id)
         return request.success(OffsetResponse(offset=await queue.first_offset()).to_ext())
 
     @route(RequestCode.SEARCH_OFFSET_BY_TIMESTAMP, pool="query", needs=Needs.READY_OR_SLAVE, right=SEE_TOPIC)
     async def search_offset(self, request: Request) -> bytes:
-        """Code 29: an offset by store time."""
+        """Find the offset in a queue for a store time."""
         header = SearchOffsetHeader.from_ext(request.ext)
         queue = self._queue(header.topic, header.queue_id)
         upper = header.boundary_type.upper() == "UPPER"
@@ -155,7 +157,7 @@ class ConsumerProcessor(Feature):
 
     @route(RequestCode.GET_EARLIEST_MSG_STORETIME, pool="query", needs=Needs.READY_OR_SLAVE, right=SEE_TOPIC)
     async def earliest_time(self, request: Request) -> bytes:
-        """Code 32: store time of the queue's first message, -1 when it has none."""
+        """Return the store time of a queue's first message, or -1 if it is empty."""
         header = EarliestStoreTimeHeader.from_ext(request.ext)
         queue = self._queue(header.topic, header.queue_id)
         time_ms = await queue.earliest_time()
@@ -165,7 +167,8 @@ class ConsumerProcessor(Feature):
         info = self._state.topics.get(topic.encode())
         if info is None:
             raise Refused(
-                ResponseCode.TOPIC_NOT_EXIST, f"topic {topic} does not exist here: create it or refresh the route"
+                ResponseCode.TOPIC_NOT_EXIST,
+                f"topic {topic} does not exist on this broker: create it or refresh the route",
             )
         if not 0 <= number < info.queue_count:
             raise Refused(
@@ -176,18 +179,18 @@ class ConsumerProcessor(Feature):
 
     @route(RequestCode.LOCK_BATCH_MQ, pool="client", right=LOCK)
     async def lock(self, request: Request) -> bytes:
-        """Code 41: the subset of queues that the client owns now."""
+        """Acquire or renew queue locks, and return the requested queues that the client now owns."""
         owned = await self.change_locks(LockRequest.from_json(request.command.body), locking=True)
         return request.success(body=LockResponse(lockOKMQSet=owned).to_json())
 
     @route(RequestCode.UNLOCK_BATCH_MQ, pool="client", right=LOCK)
     async def unlock(self, request: Request) -> bytes:
-        """Code 42."""
+        """Release queue locks."""
         await self.change_locks(LockRequest.from_json(request.command.body), locking=False)
         return request.success()
 
     async def change_locks(self, body: LockRequest, *, locking: bool) -> list[MQ]:
-        """Take locks of this group's queues, or give them back; returns those that the client owns now."""
+        """Acquire or release locks on this replica group's queues. Return the queues that the client now owns."""
         gid, keys = self._locks(body)
         if locking:
             gid = gid or self._admission.ensure_group(body.consumerGroup).gid
@@ -197,11 +200,11 @@ class ConsumerProcessor(Feature):
         return []
 
     def _locks(self, body: LockRequest) -> tuple[int, dict[int, MQ]]:
-        """The consumer group's id (0: unknown yet) and the queues of ours that the body names, by key."""
+        """Return the consumer group's id (0 if it does not exist yet) and the requested local queues, by key."""
         if not body.clientId or not body.consumerGroup:
-            raise Refused(ResponseCode.SYSTEM_ERROR, "a lock names clientId and consumerGroup")
+            raise Refused(ResponseCode.SYSTEM_ERROR, "a lock request requires clientId and consumerGroup")
         if len(body.mqSet) > LOCKS_MAX:
-            raise Refused(ResponseCode.SYSTEM_ERROR, f"at most {LOCKS_MAX} queues in one lock request")
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"a lock request may contain at most {LOCKS_MAX} queues")
         keys: dict[int, MQ] = {}
         for queue in body.mqSet:
             info = self._admission.view.topic(queue.topic.encode())
@@ -212,11 +215,14 @@ class ConsumerProcessor(Feature):
             ):
                 key = key_of(info.tid, queue.queueId)
                 if self._queues.find(key) is None:
-                    raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"a queue of {info.name} has moved: ask again")
+                    raise Refused(
+                        ResponseCode.SERVICE_NOT_AVAILABLE, f"a queue of topic {info.name} has moved: try again"
+                    )
                 keys[key] = queue
         group = self._admission.view.group(body.consumerGroup)
         if group is None and not self._admission.leader_term.config.creation.auto_create_group:
             raise Refused(
-                ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {body.consumerGroup} does not exist here"
+                ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
+                f"consumer group {body.consumerGroup} does not exist on this broker",
             )
         return group.gid if group is not None else 0, keys

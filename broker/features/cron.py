@@ -1,4 +1,4 @@
-"""Cron expressions: shorthands, and the times that an expression names in a time zone."""
+"""Cron expressions: expansion of shorthands, and evaluation in a time zone."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def expand(cron: str) -> str:
     fields = cron.split()
     if fields and fields[0].startswith("@"):
         if len(fields) > 1 or fields[0].lower() not in SHORTHANDS:
-            raise ValueError(f"the shorthands are {', '.join(SHORTHANDS)}")
+            raise ValueError(f"a shorthand must be one of {', '.join(SHORTHANDS)}")
         return SHORTHANDS[fields[0].lower()]
     if len(fields) not in (5, 6) or "?" not in (fields[-3], fields[-1]):
         return cron
@@ -39,11 +39,11 @@ def expand(cron: str) -> str:
 
 
 def next_time(cron: str, zone: ZoneInfo, from_ms: int, *, back: bool = False) -> int | None:
-    """The first time after `from_ms`, or with `back` the last before it; None if there is none. Raises `ValueError`."""
+    """Return the first time after `from_ms`, or with `back` the last before it, or None. Raises `ValueError`."""
     from cronsim import CronSimError
 
     try:
-        # Within the hour that comes twice in autumn, a later time of day may be over already.
+        # In the hour that repeats when daylight saving ends, a later time of day may already have passed.
         times = _times(expand(cron).split(), zone, from_ms, back)
         return next((time for time in times if (time < from_ms if back else time > from_ms)), None)
     except (CronSimError, TypeError, AssertionError) as error:
@@ -51,7 +51,7 @@ def next_time(cron: str, zone: ZoneInfo, from_ms: int, *, back: bool = False) ->
 
 
 def _times(fields: list[str], zone: ZoneInfo, from_ms: int, back: bool) -> Iterator[int]:
-    """Times from the minute of `from_ms` on.
+    """Yield the matching times, starting with the minute of `from_ms`.
 
     cronsim handles daylight saving only for five fields, so it finds the minutes and the seconds are added here.
     """

@@ -1,11 +1,11 @@
-"""Repeating messages: schedules in cron's notation, declared (9050), cancelled (9051) and listed (9052).
+"""Cron schedules, which send a message repeatedly.
 
-A schedule is two rows of the table in which the broker's services keep their progress: what it sends when, and the time
-of its next occurrence. The leader delivers as it delivers timed messages (`DeliveryLoop`), with the following time in
-the entry of the message. So each occurrence is stored once, whoever leads next. Nothing waits in the timing wheel: a
-schedule holds no segment back from retention, and changing it needs no recall.
+A schedule is two rows in the progress table of the broker's services: its definition, and the time of its next
+occurrence. The leader delivers occurrences like timed messages (`DeliveryLoop`), and writes the following time in the
+same entry as the message. Each occurrence is therefore stored exactly once, even across a failover. Nothing waits in
+the timing wheel, so a schedule keeps no segment from being deleted, and changing it needs no recall.
 
-Of the occurrences that are more than a minute late only the newest is delivered: nobody wants a night's ticks at once.
+Of the occurrences that are more than a minute late, only the newest is delivered, which avoids a burst after an outage.
 """
 
 from __future__ import annotations
@@ -48,33 +48,33 @@ log = logging.getLogger(__name__)
 
 DEFINED: Final = "schedule"
 DUE: Final = "schedule due"
-"""Kinds of rows; the key of both is `topic id:name`."""
+"""The two row kinds. Both are keyed by `topic id:name`."""
 LATE_MS: Final = 60_000
 SCHEDULES_MAX: Final = 1_000
 MESSAGE_BYTES_MAX: Final = 16 << 10
-"""Body and properties. They are in memory and in every snapshot."""
+"""The size limit for body and properties together, which are kept in memory and in every snapshot."""
 CRON_MAX: Final = 256
 
 _OF_ONE_SEND: Final = (*properties.BROKER_OWNED, b"UNIQ_KEY", b"traceparent", b"tracestate")
 
 
 def occurrence(cron: str, zone: str, from_ms: int, *, back: bool = False) -> int:
-    """The first time of a schedule after this one; `back`: the last before it. Raises `Refused`."""
+    """Return a schedule's first time after `from_ms`, or with `back` its last time before it. Raises `Refused`."""
     try:
         tz = ZoneInfo(zone)
     except (KeyError, ValueError, OSError):
-        raise _bad(f"there is no time zone {zone[:64]!r}: names are such as UTC and Europe/Berlin") from None
+        raise _bad(f"unknown time zone {zone[:64]!r}: use a name such as UTC or Europe/Berlin") from None
     try:
         found = next_time(cron, tz, from_ms, back=back)
     except ValueError as error:
-        raise _bad(f"cron {cron!r}: {error}") from None
+        raise _bad(f"invalid cron expression {cron!r}: {error}") from None
     if found is None:
-        raise _bad(f"cron {cron!r} names a day that never comes")
+        raise _bad(f"cron expression {cron!r} never matches any date")
     return found
 
 
 class _CronSchedule(NamedTuple):
-    """As the log has it, a CBOR array."""
+    """A schedule as it is stored in the log, in a CBOR array."""
 
     tid: int
     name: str
@@ -90,7 +90,7 @@ class _CronSchedule(NamedTuple):
         return cls(*cbor2.loads(stored)) if isinstance(stored, bytes) else None
 
     def message(self, topic: Topic, due_ms: int) -> PutMessage:
-        """One occurrence. All go to one queue, so they keep their order."""
+        """Build the message for one occurrence. All go to the same queue, so they stay in order."""
         unique = hashlib.sha256(f"{topic.name} {self.name} {due_ms}".encode())
         raw = properties.updated(
             self.properties,
@@ -105,7 +105,7 @@ class _CronSchedule(NamedTuple):
 
 
 def cron_schedules_of(tables: Tables) -> Iterator[ScheduleRow]:
-    """All schedules of a replica group, but those whose topics were deleted."""
+    """Yield all schedules of a replica group, except those whose topics were deleted."""
     for key, due in tables.progress.of_kind(DUE).items():
         found = _CronSchedule.find(tables, key)
         if found is not None and (topic := tables.topics.by_id.get(found.tid)) is not None:
@@ -122,33 +122,35 @@ class _ScheduleHeader(Header, frozen=True, kw_only=True):
 
 
 class CronSchedules(DeliveryLoop):
-    """Keeps the schedules of one replica group, and sends their messages while this replica is its ready leader."""
+    """Stores the schedules of one replica group, and sends their messages while this replica is the ready leader."""
 
     def __init__(self, replica: ReplicaContext, pipeline: Pipeline, peers: Peers) -> None:
         super().__init__(replica, "schedules")
         self._pipeline = pipeline
         self._peers = peers
         self._stuck: set[int | str] = set()  # membership only
-        """Schedules of which the operator was told that they send nothing."""
+        """The schedules whose failure to send has already been logged."""
 
     # --- requests
 
     @route(RequestCode.PUT_SCHEDULE, pool="client", right=SEND)
     async def declare(self, request: Request) -> bytes:
-        """Code 9050: make a schedule or replace it. While its times stay the same, so does its next occurrence."""
+        """Create or replace a schedule. If its expression and time zone are unchanged, keep its next occurrence."""
         header, body = _ScheduleHeader.from_ext(request.ext), bytes(request.command.body)
         raw = properties.without(header.properties.encode(errors="replace"), *_OF_ONE_SEND)
         if properties.get(raw, properties.EXPIRES.encode()):
-            raise _bad("a repeating message takes no time to live: let its consumer look at SCHEDULED_FOR")
+            raise _bad("a schedule's message cannot have a time to live: check SCHEDULED_FOR in the consumer instead")
         self._check(header, len(body) + len(raw))
         self._validate(SCHEDULE, PutMessage(header.topic.encode(), 0, body, raw, header.flag))
-        await self._peers.raise_level(LEVEL_4, "repeating messages")
+        await self._peers.raise_level(LEVEL_4, "cron schedules")
         tables, tid = self._admission.view.tables, self._topic(header.topic).tid
         key = f"{tid}:{header.name}"
         known = _CronSchedule.find(tables, key)
         if known is None and len(tables.progress.of_kind(DUE)) >= SCHEDULES_MAX:
-            raise _bad(f"{self._config.broker_name} has {SCHEDULES_MAX} schedules, the limit: cancel some")
-        # Stored expanded, because an older broker that becomes leader knows no shorthands.
+            raise _bad(
+                f"{self._config.broker_name} has reached the limit of {SCHEDULES_MAX} schedules: cancel some first"
+            )
+        # Store the expanded form, because an older broker that becomes leader cannot parse shorthands.
         wanted = _CronSchedule(tid, header.name, expand(header.cron), header.zone, body, raw, header.flag)
         ops = [ProgressPut(DEFINED, key, cbor2.dumps(list(wanted)))]
         if known is None or (known.cron, known.zone) != (wanted.cron, wanted.zone):
@@ -159,28 +161,28 @@ class CronSchedules(DeliveryLoop):
 
     def _check(self, header: _ScheduleHeader, size: int) -> None:
         if not self._config.timers:
-            raise _bad(f"the broker {self._config.broker_name} takes no timed messages (timerWheelEnable)")
+            raise _bad(f"broker {self._config.broker_name} does not accept timed messages (timerWheelEnable)")
         try:
             names.check_name(header.name, "schedule")
         except names.BadName as error:
             raise _bad(str(error)) from None
         most = min(MESSAGE_BYTES_MAX, self._config.max_message_bytes)
         if size > most:
-            raise _bad(f"a repeating message has at most {most} bytes with its properties, not {size}")
+            raise _bad(f"a schedule's message may have at most {most} bytes including its properties, got {size}")
         if len(header.cron) + len(header.zone) > CRON_MAX:
-            raise _bad(f"a cron expression and its time zone have at most {CRON_MAX} characters")
+            raise _bad(f"a cron expression and its time zone may have at most {CRON_MAX} characters together")
         occurrence(header.cron, header.zone, self._clock.wall_ms())
         self._topic(header.topic)
 
     def _topic(self, name: str) -> Topic:
-        """Raises `Refused` unless it can have schedules."""
+        """Return a topic. Raises `Refused` unless it exists and supports schedules."""
         info, config = self._admission.view.topic(name.encode()), self._config
         if info is None:
-            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"there is no topic {name} here: create it first")
+            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {name} does not exist on this broker: create it first")
         if reason := conflict(info, Use.SCHEDULE):
             raise _bad(reason)
         if not names.is_users_topic(name, config.cluster_name, config.broker_name):
-            raise _bad(f"topic {name} belongs to the system: send to another one")
+            raise _bad(f"topic {name} is a system topic: send to another topic")
         return info
 
     def _validate(self, entrance: Entrance, message: PutMessage) -> None:
@@ -189,12 +191,13 @@ class CronSchedules(DeliveryLoop):
             if message.refusal is not None:
                 raise message.refusal
         except Refused as refusal:
-            # After the codes for a read-only topic or a full disk a client would look for another leader or account.
+            # Replace the codes for a read-only topic or a full disk, which would make a client try another leader or
+            # account.
             raise refusal if refusal.code == ResponseCode.MESSAGE_ILLEGAL else _bad(refusal.remark) from None
 
     @route(RequestCode.DELETE_SCHEDULE, pool="client", right=SEND)
     async def cancel(self, request: Request) -> bytes:
-        """Code 9051. No occurrence is stored after the answer."""
+        """Cancel a schedule. No occurrence is stored after the response."""
         header = _ScheduleHeader.from_ext(request.ext)
         topic = self._admission.view.topic(header.topic.encode())
         if topic is not None and self._state.settings.feature_level >= LEVEL_4:
@@ -203,7 +206,7 @@ class CronSchedules(DeliveryLoop):
 
     @route(RequestCode.LIST_SCHEDULES, pool="client", right=LOGIN)
     async def list_all(self, request: Request) -> bytes:
-        """Code 9052: the schedules of one topic, or of all that the account sees."""
+        """List the schedules of one topic, or of all topics that the account may see."""
         await self._replicator.barrier()
         wanted = request.ext.get("topic", "")
         rows = [row for row in cron_schedules_of(self._state.tables) if wanted in ("", row.topic)]
@@ -211,7 +214,7 @@ class CronSchedules(DeliveryLoop):
 
     @route(RequestCode.GET_SCHEDULE, pool="client", right=READ)
     async def get(self, request: Request) -> bytes:
-        """Code 9073: one schedule with its message, for a backup. The response is empty if there is none."""
+        """Return one schedule with its message, for a backup. The response is empty if it does not exist."""
         header = _ScheduleHeader.from_ext(request.ext)
         await self._replicator.barrier()
         topic = self._state.topics.get(header.topic.encode())
@@ -241,22 +244,24 @@ class CronSchedules(DeliveryLoop):
                     self._stuck.discard(key)
                 except ReplicatorError:
                     raise
-                except Exception as error:  # the schedule stays due, and the others go on
+                except Exception as error:  # the schedule stays due, and the others continue
                     if key not in self._stuck:
                         self._stuck.add(key)
                         self._counters.task_failures += not isinstance(error, Refused)
-                        log.warning("a repeating message is held back", extra={"schedule": key, "error": str(error)})
+                        log.warning(
+                            "cannot send a schedule's message, will retry", extra={"schedule": key, "error": str(error)}
+                        )
         return (soonest - self._clock.wall_ms()) / 1000
 
     def _deliver(self, key: int | str) -> int:
-        """Store one occurrence, if it is still due; when to look again. Raises `Refused`."""
+        """Store one occurrence if it is still due, and return when to check again. Raises `Refused`."""
         tables, now = self._admission.view.tables, self._clock.wall_ms()
         schedule, due = _CronSchedule.find(tables, key), int(tables.progress.get(DUE, key) or 0)
         if schedule is None or due > now or schedule.tid not in tables.topics.by_id:
             return now
         topic = self._topic(tables.topics.by_id[schedule.tid].name)
         if due < now - LATE_MS:
-            log.warning("a repeating message is late", extra={"schedule": key, "seconds": (now - due) // 1000})
+            log.warning("a schedule's message is late", extra={"schedule": key, "seconds": (now - due) // 1000})
             due = max(due, occurrence(schedule.cron, schedule.zone, now - LATE_MS, back=True))
         following = occurrence(schedule.cron, schedule.zone, due)
         message = schedule.message(topic, due)

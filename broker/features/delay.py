@@ -1,11 +1,11 @@
 """Delay levels: messages wait in SCHEDULE_TOPIC_XXXX, one queue per level, and are delivered when they are due.
 
-Within a level every message waits equally long, so each queue is delivered in order and only its head needs a timer.
-Delivery is a new message in its real topic, and the queue's progress is logged *in the same entry* (op 11): nothing is
-delivered twice or skipped, whoever leads next. Only the ready leader delivers; its term ends the service with it.
-Java's counterpart is ScheduleMessageService with delayOffset.json, whose progress can be lost or run ahead.
+All messages of a level have the same delay, so each queue is delivered in order and only its head needs a timer.
+Delivery writes a new message to the real topic, and logs the queue's progress *in the same entry* (op 11), so a
+failover neither repeats nor skips a message. Only the ready leader delivers, until its term ends. RocketMQ's
+counterpart is ScheduleMessageService with delayOffset.json, whose progress can be lost or run ahead.
 
-`delayed` and `real_message` are the encoding of delayed messages in the schedule topic.
+`delayed` and `real_message` encode and decode delayed messages in the schedule topic.
 """
 
 from __future__ import annotations
@@ -51,21 +51,23 @@ DELAY_TOPIC = "SCHEDULE_TOPIC_XXXX"
 
 PROGRESS_KIND = "delay"
 BATCH_MAX = 64
-"""Messages delivered in one entry."""
+"""The maximum number of messages delivered in one entry."""
 FORMING_S = 0.05
-"""The first leader of a group creates the topic in a moment; a message for it must not be noticed a second later."""
+"""The polling interval until a group's first leader has created the topic. Short, so that no early message is late."""
 IDLE_S = 1.0
-"""Longest sleep while something waits: the wall clock may jump, and due times are wall-clock times."""
+"""The longest sleep of the loop. Due times are wall-clock times, and the wall clock may jump."""
 
 
 def put_aside(message: PutMessage, queue: int, topic: str, place: int) -> None:
-    """Turn `message` into one for queue `place` of another topic.
+    """Redirect `message` to queue `place` of another topic.
 
-    It remembers its own topic and the `queue` there. Raises `Refused` when its properties have no room for that.
+    Its real topic and `queue` are saved in its properties. Raises `Refused` if that exceeds their size limit.
     """
     raw = properties.updated(message.properties, {b"REAL_TOPIC": message.topic, b"REAL_QID": b"%d" % queue})
     if len(raw) > properties.MAX_BYTES:
-        raise Refused(ResponseCode.MESSAGE_ILLEGAL, f"properties of {len(raw)} bytes are over {properties.MAX_BYTES}")
+        raise Refused(
+            ResponseCode.MESSAGE_ILLEGAL, f"properties of {len(raw)} bytes exceed the limit of {properties.MAX_BYTES}"
+        )
     message.properties, message.topic, message.queue_id, message.response_queue = raw, topic.encode(), place, queue
 
 
@@ -77,7 +79,7 @@ def delayed(message: PutMessage, level: int, queue: int) -> None:
 
 
 def real_message(record: Record) -> PutMessage | None:
-    """The message that a waiting record becomes in its real topic. None: it names none."""
+    """Return the message that a delayed record becomes in its real topic, or None if it names no real topic."""
     topic = properties.get(record.properties, b"REAL_TOPIC")
     queue = properties.get(record.properties, b"REAL_QID")
     if not topic:
@@ -90,9 +92,9 @@ def real_message(record: Record) -> PutMessage | None:
 
 
 def addressed(message: PutMessage, topic: Callable[[bytes], Topic | None]) -> bool:
-    """Whether there is a place for a message that has waited; store it before the next `await`.
+    """Return whether a deferred message still has a destination. If so, store it before the next `await`.
 
-    One whose queue has moved to another replica group is put in transit.
+    A message whose queue has moved to another replica group is redirected to the transit topic.
     """
     info = topic(message.topic)
     if info is None:
@@ -107,17 +109,17 @@ def addressed(message: PutMessage, topic: Callable[[bytes], Topic | None]) -> bo
 
 
 def transit_topic(tables: Tables) -> list[Op]:
-    """The op that creates the transit topic, if it is missing. It needs feature level 4."""
+    """Return the op that creates the transit topic, if it is missing. Requires feature level 4."""
     if tables.topics.get(TRANSIT_TOPIC.encode()) is not None:
         return []
     return [TopicPut(tables.topics.highest + 1, TRANSIT_TOPIC, 1, 1, 4)]
 
 
 class DeliveryLoop(Feature, ABC):
-    """Delivers what waits in one topic while this replica is the ready leader; the subclass knows when it is due.
+    """Delivers the messages that wait in one topic while this replica is the ready leader.
 
-    What was delivered is logged in the entry of the delivery. So after a failure, and in a new term, the loop begins
-    again from what the log says.
+    The subclass decides when they are due. Progress is logged in the same entry as the delivery, so after a failure,
+    and in a new term, the loop resumes from the log.
     """
 
     topic = DELAY_TOPIC.encode()
@@ -144,25 +146,25 @@ class DeliveryLoop(Feature, ABC):
                 try:
                     pause_s = await self._deliver_due()
                 except OSError as error:
-                    log.warning("delayed messages cannot be read now", extra={"error": str(error)})
+                    log.warning("cannot read delayed messages, will retry", extra={"error": str(error)})
                     self._failed, pause_s = True, IDLE_S
             with trio.move_on_after(max(0.0, min(pause_s, IDLE_S))):
                 await self._wake.wait()
 
     @abstractmethod
     def _begin(self, topic: Topic) -> None:
-        """Take the logged progress as the place to go on from."""
+        """Resume from the logged progress."""
 
     @abstractmethod
     async def _deliver_due(self) -> float:
-        """Deliver all that is due; seconds until there may be more to do."""
+        """Deliver everything that is due. Return the seconds until there may be more to do."""
 
     def _put(
         self, records: Sequence[Record], convert: Callable[[Record], PutMessage | None], ops: Sequence[Op]
     ) -> int | None:
-        """Append the converted records and the progress that they make, in one entry.
+        """Append the converted records and the resulting progress in one entry.
 
-        Returns the number of messages stored; None if the log is busy: retry after `capacity`.
+        Return the number of messages stored, or None if the log is busy. In that case, retry after awaiting `capacity`.
         """
         try:
             return len(self._copier.put([PendingCopy(record, convert) for record in records], ops, self._settled))
@@ -170,7 +172,10 @@ class DeliveryLoop(Feature, ABC):
             return None
 
     def _log(self, ops: Sequence[Op], messages: Sequence[PutMessage] = ()) -> bool:
-        """Append progress, with messages that are not copies. False if the log is busy: retry after `capacity`."""
+        """Append progress, with any messages that are not copies.
+
+        Return False if the log is busy. In that case, retry after awaiting `capacity`.
+        """
         try:
             self._admission.put_batch(messages, ops=ops, settled=self._settled)
         except Overloaded:
@@ -183,11 +188,11 @@ class DeliveryLoop(Feature, ABC):
             self._wake.set()
 
     def _with_topic(self, message: PutMessage | None, record: Record) -> PutMessage | None:
-        """The message, unless its topic was deleted while it waited."""
+        """Return the message, or None if its topic was deleted while it waited."""
         view = self._admission.view
         if message is None or view.tables.topics.is_orphan(record) or not addressed(message, view.topic):
             log.warning(
-                "delayed message dropped: its topic does not exist any more",
+                "dropped a delayed message because its topic was deleted",
                 extra={"topic": message.topic.decode() if message else "", "position": record.position},
             )
             return None
@@ -200,7 +205,7 @@ class _Level:
     delay_ms: int
     key: int
     next: int
-    """The next queue offset to deliver, in flight or not."""
+    """The next queue offset to deliver, past any deliveries that are still in flight."""
 
 
 class DelayLevels(DeliveryLoop):
@@ -213,12 +218,12 @@ class DelayLevels(DeliveryLoop):
 
     @on_stored
     def touched(self, touched: Mapping[int, int]) -> None:
-        """Queues got messages: wake up when one of them is ours."""
+        """Wake the loop if one of the queues that received messages belongs to the delay topic."""
         if self._tid and not self._wake.is_set() and any(tid_of(key) == self._tid for key in touched):
             self._wake.set()
 
     def waiting(self) -> dict[int, tuple[int, int]]:
-        """Level → (delivered offset, end of its queue), for operators."""
+        """Return the delivered offset and the end of the queue for each level, for operators."""
         topic = self._state.topics.get(DELAY_TOPIC.encode())
         if topic is None:
             return {}
@@ -232,7 +237,7 @@ class DelayLevels(DeliveryLoop):
 
     @retains_log
     async def oldest_position(self) -> int | None:
-        """Position of the oldest undelivered message: from here on the log is needed, on every replica."""
+        """Return the position of the oldest undelivered message, from which every replica must retain the log."""
         topic = self._state.topics.get(DELAY_TOPIC.encode())
         positions: list[int] = []
         if topic is None:
@@ -245,7 +250,7 @@ class DelayLevels(DeliveryLoop):
         return min(positions, default=None)
 
     def _begin(self, topic: Topic) -> None:
-        # Every queue: messages may wait at levels that `messageDelayLevel` has no more. They wait as at its last one.
+        # Cover every queue. Messages may wait at levels since removed from `messageDelayLevel`, and get its last delay.
         self._levels = [self._level(number, topic.tid) for number in range(1, topic.write_queues + 1)]
 
     def _level(self, number: int, tid: int) -> _Level:
@@ -258,14 +263,14 @@ class DelayLevels(DeliveryLoop):
         )
 
     def _placed(self, number: int) -> int:
-        """Delivered, or on its way: the leader's view, so that nothing in flight is delivered again."""
+        """Return a level's progress in the leader's view, so that deliveries in flight are not repeated."""
         return _offset(self._admission.view.tables.progress.get(PROGRESS_KIND, number))
 
     async def _deliver_due(self) -> float:
         return min([await self._deliver_level(level) for level in self._levels], default=IDLE_S)
 
     async def _deliver_level(self, level: _Level) -> float:
-        """Deliver what is due of one level; seconds until the next message of it is."""
+        """Deliver the due messages of one level. Return the seconds until its next message is due."""
         while level.next < self._store.queues.next_offset(level.key):
             await self._replicator.capacity()
             found = await self._store.get_from_disk(level.key, level.next, BATCH_MAX, self._copier.batch_bytes, None)
@@ -274,7 +279,7 @@ class DelayLevels(DeliveryLoop):
                 level.next = max(level.next + 1, found.next_offset, self._store.queues.first_offset(level.key))
                 continue
             now = self._clock.wall_ms()
-            # In order: the first that is not due yet holds back the rest.
+            # Deliver in order, stopping at the first message that is not due yet.
             due = records[: _due_count(records, now - level.delay_ms)]
             if due:
                 self._deliver(level, due)

@@ -1,20 +1,19 @@
-"""Routing of delayed messages: chooses delay level or timer from a message's DELAY and TIMER_* properties.
+"""Routing of delayed messages: chooses a delay level or the timer from a message's DELAY and TIMER_* properties.
 
-One rule (`DelayRouter`) for everything that becomes visible: sends, committed transactions. A message that has to wait
-is stored in a topic of the broker's and remembers its real one.
+`DelayRouter` applies the same rule to sends and to committed transactions. A message that must wait is stored in a
+system topic, with its real topic in its properties.
 
-**The timing wheel** (`Wheel`) is 512 queues of the timer topic, a slot of five minutes each, so it turns once in 42
-hours and 40 minutes. A message that is due within `roll_ms` goes straight into the queue of its slot. One that is due
-later goes into queue 0, the *far* queue, which is in order of arrival: what has been there for `roll_ms` is taken out
-and placed again. So a message that waits for three years is appended anew every 36 hours, the log never has to be kept
-longer than that for it, and memory holds 20 bytes for each message of the slot that is current, and nothing for all
+**The timing wheel** (`Wheel`) consists of 512 queues of the timer topic, each a slot of five minutes, so one revolution
+takes 42 hours and 40 minutes. A message that is due within `roll_ms` goes directly into the queue of its slot. A later
+one goes into queue 0, the *far* queue, which is in order of arrival. After `roll_ms` there, it is *rolled*: taken out
+and placed again. A message that waits for three years is thus appended again every 36 hours, and never needs the log to
+be retained for longer than that. Memory use is 20 bytes for each message in the current slot, and nothing for the
 others.
 
 RocketMQ's wheel (TimerMessageStore) is a file of slots with linked lists through a second log, rolled every two days.
-Here the queue index that every topic has anyway is the wheel: an index unit of the timer topic carries the due time
-where others carry the tag.
+Here the ordinary queue index is the wheel: an index unit of the timer topic holds the due time in place of the tag.
 
-**Encoding**: what a timed message looks like when it is stored, moved on, delivered. Wheel and encoding are pure.
+This module also encodes a timed message when it is stored, rolled and delivered. The wheel and the encoding are pure.
 """
 
 from __future__ import annotations
@@ -69,35 +68,37 @@ _UNITS = {
 
 
 def slot_of(due_ms: int) -> int:
-    """The number of the slot since 1970 that a time belongs to."""
+    """Return the number of the slot that contains a time, counted from the Unix epoch."""
     return due_ms // SLOT_MS
 
 
 @dataclass(frozen=True, slots=True)
 class Wheel:
-    """Where timed messages go. `roll_ms` belongs to the group's log: it must not change while messages wait."""
+    """Maps due times to timer queues. `roll_ms` is tied to the group's log and must not change while messages wait."""
 
     roll_ms: int = ROLL_MS
 
     def __post_init__(self) -> None:
-        # Two slots of distance keep the one that is being read apart from the one that comes round again.
+        # A margin of two slots separates the slot that is being read from its next revolution.
         assert 0 < self.roll_ms <= (SLOTS - 2) * SLOT_MS, self.roll_ms
 
     def queue_for(self, due_ms: int, now_ms: int) -> int:
-        """The queue of the timer topic for a message that is due after `now_ms`."""
+        """Return the queue of the timer topic for a message that is due after `now_ms`."""
         if due_ms - now_ms > self.roll_ms:
             return FAR_QUEUE
         return 1 + slot_of(due_ms) % SLOTS
 
 
 def wanted_due(found: Mapping[str, str], now_ms: int) -> int | None:
-    """The delivery time that the message's properties ask for; None when they do not. Raises `Refused`."""
+    """Return the delivery time that a message's properties request, or None. Raises `Refused`."""
     for key in properties.TIMER_KEYS:
         text = found.get(key)
         if text is None:
             continue
-        if not _NUMBER.fullmatch(text):  # a negative one lies in the past: due at once
-            raise Refused(ResponseCode.MESSAGE_ILLEGAL, f"{key}={text[:40]!r} is no number of {_UNITS[key]}")
+        if not _NUMBER.fullmatch(text):  # a negative value is in the past, so it is due immediately
+            raise Refused(
+                ResponseCode.MESSAGE_ILLEGAL, f"{key} must be a whole number of {_UNITS[key]}, got {text[:40]!r}"
+            )
         value = int(text)
         if key == "TIMER_DELAY_SEC":
             return now_ms + value * 1000
@@ -112,13 +113,13 @@ def time(message: PutMessage, due_ms: int, now_ms: int, wheel: Wheel, queue: int
 
 
 def due_of(record: Record) -> int:
-    """When a stored timed message is due."""
+    """Return the due time of a stored timed message."""
     text = properties.get(record.properties, b"TIMER_OUT_MS")
     return int(text) if text is not None and text.isdigit() else 0
 
 
 def real_timed(record: Record, now_ms: int) -> PutMessage | None:
-    """The message that a timed one becomes in its real topic. None: it names none."""
+    """Return the message that a timed record becomes in its real topic, or None if it names no real topic."""
     message = real_message(record)
     if message is not None:
         message.properties = properties.annotated(message.properties, {b"TIMER_DEQUEUE_MS": b"%d" % now_ms})
@@ -126,7 +127,7 @@ def real_timed(record: Record, now_ms: int) -> PutMessage | None:
 
 
 def rolled(record: Record, now_ms: int, wheel: Wheel) -> PutMessage:
-    """The same message placed anew: in its slot when that is near, else in the far queue once more."""
+    """Return a copy of a timed message for its slot if it is due soon, and otherwise for the far queue again."""
     message = copy_of(record)
     text = properties.get(record.properties, b"TIMER_ROLL_TIMES")
     times = int(text) + 1 if text is not None and text.isdigit() else 1
@@ -136,7 +137,7 @@ def rolled(record: Record, now_ms: int, wheel: Wheel) -> PutMessage:
 
 
 class DelayRouter(Feature):
-    """Decides for one replica group, while this replica leads it."""
+    """Routes the delayed messages of one replica group, while this replica is the leader."""
 
     def __init__(self, replica: ReplicaContext, wheel: Wheel) -> None:
         super().__init__(replica)
@@ -145,7 +146,7 @@ class DelayRouter(Feature):
         self._rotation = 0
 
     def place(self, message: PutMessage, found: Mapping[str, str]) -> None:
-        """Turn `message`, whose properties are `found`, into one that waits, if they say so. Raises `Refused`."""
+        """Turn `message` into a delayed or timed one if its properties, `found`, request it. Raises `Refused`."""
         level = delay_level(found["DELAY"], self._levels) if "DELAY" in found else 0
         if level > 0:
             delayed(message, level, self.queue_of(message))
@@ -156,23 +157,24 @@ class DelayRouter(Feature):
         if not self._config.timers:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"the broker {self._config.broker_name} takes no timed messages (timerWheelEnable): use a delay level",
+                f"broker {self._config.broker_name} does not accept timed messages (timerWheelEnable): use a "
+                "delay level",
             )
         now = self._clock.wall_ms()
         due = wanted_due(found, now)
         if due is None or due <= now:
-            return  # due already: a plain message
+            return  # already due, so store it as a plain message
         longest = self._config.timer_max_delay_s
         if due - now > longest * 1000:
             raise Refused(
                 ResponseCode.MESSAGE_ILLEGAL,
-                f"the message would be due in {(due - now) // 1000} s, longer than the broker's timerMaxDelaySec of"
-                f" {longest} s: send it later, or raise that limit",
+                f"a delay of {(due - now) // 1000} s exceeds the broker's timerMaxDelaySec of {longest} s: send "
+                "the message later, or raise the limit",
             )
         if self._admission.view.topic(TIMER_TOPIC.encode()) is None:
-            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "this group is being formed: try again in a moment")
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "this replica group is still initializing: try again")
         real, queue = message.topic.decode(), self.queue_of(message)
-        # Never at or before the log's time: the timer's cursor may stand there (`broker.features.timer`).
+        # The due time must be after the log time, which the timer's cursor may have reached (`broker.features.timer`).
         logged = self._admission.log_time()
         due = max(due, logged + 1)
         time(message, due, logged, self._wheel, queue)
@@ -181,7 +183,7 @@ class DelayRouter(Feature):
             message.recall_handle = make_handle(real, self._config.broker_name, due, unique)
 
     def queue_of(self, message: PutMessage) -> int:
-        """The queue that the message is for, creating its topic if need be; one is picked where none is named."""
+        """Return the message's target queue, picking one if it has none. Create the topic if necessary."""
         info = self._admission.ensure_topic(
             message.topic, default_topic=message.default_topic, default_queues=message.default_queues
         )
@@ -192,7 +194,7 @@ class DelayRouter(Feature):
 
 
 def delay_level(text: str, highest: int) -> int:
-    """The delay level that a DELAY property asks for; 0: none."""
+    """Return the delay level that a DELAY property requests, or 0 for none."""
     try:
         return min(int(text), highest) if text else 0
     except ValueError:

@@ -1,7 +1,8 @@
 """Counts the retries that wait at a delay level or in the timer, for the backlog of their consumer groups.
 
-They lie among all other delayed messages. Each of those is read once, when somebody asks for a backlog, and a request
-reads only so much; so with very many delayed messages the count is too low until later requests have caught up.
+They are mixed in with all other delayed messages. Each of those is read once, when a backlog is requested, and one
+request reads only a limited number. With very many delayed messages, the count is therefore too low until later
+requests have caught up.
 """
 
 from __future__ import annotations
@@ -28,24 +29,24 @@ if TYPE_CHECKING:
 __all__ = ["DelayedRetryCounts"]
 
 READS_MAX: Final = 32
-"""For one request."""
+"""The maximum number of reads for one request."""
 RECORDS_PER_READ: Final = 512
 BYTES_PER_READ: Final = 256 << 10
 RETRIES_MAX: Final = 200_000
-"""Retries that are remembered; further ones are not counted."""
+"""The maximum number of tracked retries. Further ones are not counted."""
 
 
 class _DelayedRetry(NamedTuple):
     queue: int
     offset: int
     due_ms: int | None
-    """None at a delay level."""
+    """The due time, or None for a retry at a delay level."""
     position: int
     origin: bytes
 
 
 class DelayedRetryCounts:
-    """One per replica."""
+    """The delayed retry counts of one replica."""
 
     def __init__(self, state: GroupState, store: MessageStore) -> None:
         self._state = state
@@ -57,7 +58,7 @@ class DelayedRetryCounts:
         self._lock = trio.Lock()
 
     def count(self, topic: str, origins: Collection[bytes] | None = None) -> int:
-        """The retries that will enter this retry topic, as of the last `refresh`; all, or those of some topics."""
+        """Count the retries that will enter a retry topic, as of the last `refresh`, optionally only from `origins`."""
         known = self._retries.pop(topic, [])
         if waiting := [each for each in known if self._waits(topic, each)]:
             self._retries[topic] = waiting
@@ -88,7 +89,9 @@ class DelayedRetryCounts:
                         start = self._read_to[key] = await self._read(key, start, timed=timed)
 
     def _unread(self) -> Iterator[tuple[int, int, bool]]:
-        """Each queue's key, its first waiting message that was not read, and whether it is the timer's."""
+        """Yield the key, the first unread waiting offset, and whether it is a timer queue, for each queue with new
+        data.
+        """
         for name, timed in ((DELAY_TOPIC, False), (TIMER_TOPIC, True)):
             topic = self._state.topics.get(name.encode())
             if topic is None:

@@ -28,31 +28,34 @@ __all__ = ["Feature", "ReplicaContext"]
 
 @dataclass(frozen=True, slots=True)
 class ReplicaContext:
-    """Made once per replica, before its features."""
+    """The parts of a replica that features share. Created once per replica, before its features."""
 
     config: BrokerConfig
     state: GroupState
     """The applied tables."""
     store: MessageStore
     admission: Admission
-    """The one way into the log; has the leader's view."""
+    """The only way to write to the log. It also holds the leader's view."""
     replicator: RaftReplicator
     clients: ClientTable
-    """Who is connected here."""
+    """The clients that are connected to this replica."""
     clock: Clock
     counters: Counters
     access: Access
-    """Who may do what, where accounts are on."""
+    """Authentication and authorization, when accounts are enabled."""
     queues: Queues
     subscriptions: SubscriptionRegistry
     pools: WorkerPools
     screen: Callable[[Found, str, str], Found] | None = None
-    """Shows extensions what was read for a topic and consumer group (`broker.extensions`). Raises `Refused`."""
+    """Passes messages read for a topic and consumer group to `broker.extensions`. Raises `Refused`."""
     before_store: BeforeStore | None = None
 
 
 class Feature(Component):
-    """Declares its routes and tasks with decorators (`broker.hooks`), and has the parts of `ReplicaContext`."""
+    """The base class of features, with the parts of `ReplicaContext` as attributes.
+
+    A feature declares its routes and tasks with decorators (`broker.hooks`).
+    """
 
     def __init__(self, replica: ReplicaContext) -> None:
         self._config = replica.config

@@ -1,12 +1,12 @@
-"""The log as a history: named cuts (9054 to 9057, 9074), and where a consumer group stood at a time (9058).
+"""The log as a history: named savepoints, and a consumer group's offsets at a past time.
 
-**A cut** is the end of every queue at one place of the log. The leader reads the ends and logs them in one step, so no
-message is before the cut unless all that were stored earlier are, and no atomic send is divided.
+**A savepoint** is the end offset of every queue at one position in the log. The leader reads the ends and logs them in
+one step, so a savepoint that includes a message also includes all earlier ones, and never splits an atomic send.
 
-**Where a group stood** is written down nowhere but in the ops that moved it. `_Search` finds the entry of that time and
-reads away from it in both directions by turns. Backwards it meets the last op that set each offset. Forwards it learns
-which offsets have not moved since, so that a queue at rest does not cost the whole log. One request does a second's
-worth of that and the client asks again: a search that nobody waits for any more costs nothing.
+**Past offsets** are recorded only in the ops that changed them. `_Search` finds the entry for the requested time and
+reads from there, alternating between the two directions. Reading backwards finds the last op that set each offset.
+Reading forwards shows which offsets have not changed since, so that an idle queue does not require a scan of the whole
+log. Each request does about a second of this work and the client repeats it, so an abandoned search costs nothing.
 """
 
 from __future__ import annotations
@@ -42,21 +42,21 @@ from trimq.wire.paging import Page
 
 __all__ = ["History"]
 
-CUT: Final = "cut"
+SAVEPOINT: Final = "cut"
 ENDS: Final = "cut ends"
-"""Kinds of rows in the table of progress, by the cut's name: a `CutRow` as JSON, and {queue key: end} as CBOR."""
-CUTS_MAX: Final = 100
-CUT_QUEUES_MAX: Final = 50_000
+"""The progress row kinds of a savepoint, keyed by its name: a `CutRow` as JSON, and {queue key: end} as CBOR."""
+SAVEPOINTS_MAX: Final = 100
+SAVEPOINT_QUEUES_MAX: Final = 50_000
 
 SEARCHES_MAX: Final = 16
 WORK_S: Final = 1.0
 READ_BYTES: Final = 128 << 10
 AHEAD_MS: Final = 60_000
-"""A client's "now" may be so far ahead of ours."""
+"""How far a client's clock may be ahead of the broker's."""
 
 
 class _Move(NamedTuple):
-    """What one op does to one queue of a consumer group."""
+    """The effect of one op on one queue of a consumer group."""
 
     op: ops.Op
     key: int
@@ -78,27 +78,28 @@ def _moves(op: ops.Op, gid: int) -> Iterator[_Move]:
 
 
 @dataclass(slots=True)
-class _Trail:
-    """What is known so far of one queue at the time that was asked for.
+class _QueueSearch:
+    """Partial search result for one queue at the requested time.
 
-    A group that pops stands at the first message that it had taken and not finished. Those show in either direction:
-    as taken within the longest invisible time before and not acknowledged, or as acknowledged afterwards.
+    For a pop consumer group, the offset is that of the first message that was leased but not acknowledged. Such
+    messages show up in either direction: earlier, as leased within the maximum invisible time and not acknowledged, or
+    later, as acknowledged.
     """
 
     present: int
-    """The offset now, or the lowest one that was acknowledged after the time."""
+    """The current offset, or the lowest one that was acknowledged after the requested time."""
     low: int = I64_MAX
-    """The lowest offset that was seen to be unfinished at the time."""
+    """The lowest offset found to be unfinished at the requested time."""
     sure: bool = False
     popped_ms: int = 0
-    """Of the last pop before the time."""
+    """The time of the last pop before the requested time."""
     done: set[int] = field(default_factory=set)
-    """Acknowledged before the time, and their pops are not met yet."""
+    """The offsets that were acknowledged before the requested time, and whose pops have not been read yet."""
     popped_since: bool = False
     set_since: bool = False
 
     def before(self, move: _Move, time_ms: int) -> None:
-        """The next older op."""
+        """Process the next older op."""
         op, _, offsets = move
         if self.sure:
             return
@@ -108,7 +109,7 @@ class _Trail:
             self.low, self.sure = self.low if self.popped_ms else offsets[0], True
         else:
             self.low = min([self.low, *(each for each in offsets if each not in self.done)])
-            if isinstance(op, ops.OrderTake):  # the only batch that is out
+            if isinstance(op, ops.OrderTake):  # only one ordered batch is in flight at a time
                 self.low, self.sure = min(self.low, offsets[-1] + 1 if offsets else op.next), True
             elif isinstance(op, ops.PopTake):
                 self.done.difference_update(offsets)
@@ -116,7 +117,7 @@ class _Trail:
                     self.low, self.popped_ms = min(self.low, op.next), time_ms
 
     def after(self, move: _Move) -> None:
-        """The next newer op."""
+        """Process the next newer op."""
         if isinstance(move.op, ops.OffsetsPut | ops.Reset):
             self.set_since = True
         else:
@@ -124,7 +125,7 @@ class _Trail:
             self.present = min([self.present, *move.offsets])
 
     def offset(self, back_to_ms: int, *, up_to_now: bool) -> int | None:
-        """The answer, if what was read is enough for one."""
+        """Return the offset at the requested time, or None if more of the log must be read."""
         if self.sure or (self.popped_ms and back_to_ms < self.popped_ms - INVISIBLE_MAX_MS):
             return self.low
         if up_to_now and not self.set_since and (self.popped_ms or not self.popped_since):
@@ -133,23 +134,23 @@ class _Trail:
 
 
 class _Search:
-    """One question, between its requests. Its calls raise as `CommitLog.read` does."""
+    """The state of one search, kept between requests. Its methods raise the same errors as `CommitLog.read`."""
 
     def __init__(self, log: CommitLog, gid: int, offsets: dict[int, int], last: int, arrived: set[int]) -> None:
-        """`offsets`: where the group stands after the entry `last`."""
-        self.open = {key: _Trail(offset) for key, offset in offsets.items()}
+        """`offsets` are the group's offsets after the entry `last`."""
+        self.open = {key: _QueueSearch(offset) for key, offset in offsets.items()}
         self.found: dict[int, int] = {}
         self.arrived = arrived
-        """Ids of topics of which a logical queue came here from another group at some time."""
+        """The ids of the topics with a logical queue that moved here from another replica group at some time."""
         self.remapped: set[int] = set()
-        """Those of them that changed after the time."""
+        """The topics in `arrived` that changed after the requested time."""
         self._log, self._gid, self._last = log, gid, last
         self._older = self._newer = 0
-        """The next entry in each direction."""
+        """The index of the next entry to read in each direction."""
         self._back_to_ms = I64_MAX
 
     async def begin(self, time_ms: int) -> None:
-        """Find the last entry that is not after the time."""
+        """Find the last entry at or before the requested time."""
         low, high = self._log.first_index, self._last + 1
         while low < high:
             at = middle = (low + high) // 2
@@ -158,18 +159,18 @@ class _Search:
                 at += 1
             low, high = (at + 1, high) if 0 < time <= time_ms else (low, middle)
         if low == self._log.first_index > 1:
-            raise LookupError("the log begins later")
+            raise LookupError("the log starts after the requested time")
         self._older, self._newer = low - 1, low
 
     async def step(self) -> bool:
-        """Read on in both directions. False: the search is over."""
+        """Read further in both directions. Return False when the search is finished."""
         if self._newer <= self._last:
             await self._forwards()
         if self.open and self._older >= self._log.first_index:
             await self._backwards()
         up_to_now, at_start = self._newer > self._last, self._older < self._log.first_index
-        for key, trail in list(self.open.items()):
-            offset = trail.offset(0 if at_start and up_to_now else self._back_to_ms, up_to_now=up_to_now)
+        for key, search in list(self.open.items()):
+            offset = search.offset(0 if at_start and up_to_now else self._back_to_ms, up_to_now=up_to_now)
             if offset is not None:
                 self.found[key] = offset
                 del self.open[key]
@@ -207,40 +208,40 @@ async def _ops_of(entry: Entry) -> tuple[int, list[ops.Op]]:
 
 
 def _time_of(entry: Entry) -> int:
-    """Its log time; 0 for an entry of consensus alone."""
+    """Return an entry's log time, or 0 for an entry that only Raft uses."""
     if entry.kind != EntryKind.MEMBERSHIP and entry.control:
         return ops.log_time_of(entry.control)
     return next(iter(iter_records(entry.records))).store_ms if entry.record_count else 0
 
 
-class _CutHeader(Header, frozen=True, kw_only=True):
+class _SavepointHeader(Header, frozen=True, kw_only=True):
     name: str
     token: I64 = 0
     groups: str = ""
 
 
-class _StoodHeader(Header, frozen=True, kw_only=True):
+class _PastOffsetsHeader(Header, frozen=True, kw_only=True):
     consumer_group: str
     timestamp: I64
     topics: str = ""
 
 
 class History(Feature):
-    """Answers for one replica group. Register it for a ready leader."""
+    """Serves the savepoints and past offsets of one replica group. Requires a ready leader."""
 
     def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
         super().__init__(replica)
         self._peers = peers
-        self._searches: dict[_StoodHeader, _Search] = {}
+        self._searches: dict[_PastOffsetsHeader, _Search] = {}
         self._searching = trio.Lock()
 
-    # --- cuts
+    # --- savepoints
 
     @route(RequestCode.CREATE_CUT)
-    async def create_cut(self, request: Request) -> bytes:
-        """Code 9054. The same request again, known by its token, changes nothing."""
-        header = _CutHeader.from_ext(request.ext)
-        if await self._has_cut(header.name, header.token):
+    async def create_savepoint(self, request: Request) -> bytes:
+        """Create a savepoint. A retry with the same token changes nothing."""
+        header = _SavepointHeader.from_ext(request.ext)
+        if await self._has_savepoint(header.name, header.token):
             await self._admission.settle()
             return request.success()
         topics = self._admission.view.tables.topics.all()
@@ -253,21 +254,21 @@ class History(Feature):
         row = CutRow(
             name=header.name, token=header.token, atMs=self._admission.log_time(), groups=header.groups.split()
         )
-        await self._put_cut(row, ends)
+        await self._put_savepoint(row, ends)
         return request.success()
 
     @route(RequestCode.RESTORE_CUT)
-    async def restore_cut(self, request: Request) -> bytes:
-        """Code 9074: a cut from a backup. Topics that are not in the backup end where they did at its time."""
+    async def restore_savepoint(self, request: Request) -> bytes:
+        """Restore a savepoint from a backup. For topics that are not in the backup, use their ends at its time."""
         body = RestoredCut.from_json(request.command.body)
         row, restored, ends = body.cut, set(body.topics), dict[int, int]()
-        if not await self._has_cut(row.name, row.token):
+        if not await self._has_savepoint(row.name, row.token):
             for info in [each for each in self._state.topics.all() if self._counts(each) and each.name not in restored]:
                 for queue in self._queues.served(info):
                     ends[queue.key] = await queue.offset_at(row.atMs) if queue.bounds()[1] else 0
         tables = self._admission.view.tables
-        if await self._has_cut(row.name, row.token):
-            known, stored = tables.progress.get(CUT, row.name), tables.progress.get(ENDS, row.name)
+        if await self._has_savepoint(row.name, row.token):
+            known, stored = tables.progress.get(SAVEPOINT, row.name), tables.progress.get(ENDS, row.name)
             assert isinstance(known, bytes)
             assert isinstance(stored, bytes)
             row, ends = CutRow.from_json(known), cbor2.loads(stored)
@@ -277,84 +278,91 @@ class History(Feature):
         for topic, number, end in body.ends:
             if topic in infos:
                 if not (0 <= number < infos[topic].queue_count and end >= 0):
-                    raise _refused(f"{topic} has no offset {end} in queue {number}")
+                    raise _refused(f"topic {topic} has no offset {end} in queue {number}")
                 ends[key_of(infos[topic].tid, number)] = end
-        await self._put_cut(row, ends)
+        await self._put_savepoint(row, ends)
         return request.success()
 
-    async def _has_cut(self, name: str, token: int) -> bool:
-        """Raises `Refused` unless this cut exists or may be created."""
+    async def _has_savepoint(self, name: str, token: int) -> bool:
+        """Return whether this savepoint exists. Raises `Refused` if it does not and cannot be created."""
         try:
-            names.check_name(name, "cut")
+            names.check_name(name, "savepoint")
         except names.BadName as error:
             raise _refused(str(error)) from None
-        await self._peers.raise_level(ops.LEVEL_4, "cuts")
-        cuts = self._admission.view.tables.progress.of_kind(CUT)
-        if isinstance(known := cuts.get(name), bytes):
+        await self._peers.raise_level(ops.LEVEL_4, "savepoints")
+        savepoints = self._admission.view.tables.progress.of_kind(SAVEPOINT)
+        if isinstance(known := savepoints.get(name), bytes):
             if CutRow.from_json(known).token != token:
-                raise _refused(f"there is a cut {name} already: delete it, or choose another name")
+                raise _refused(f"savepoint {name} already exists: delete it, or choose another name")
             return True
-        if len(cuts) >= CUTS_MAX:
-            raise _refused(f"{self._config.broker_name} has {CUTS_MAX} cuts, the limit: delete some")
+        if len(savepoints) >= SAVEPOINTS_MAX:
+            raise _refused(
+                f"{self._config.broker_name} has reached the limit of {SAVEPOINTS_MAX} savepoints: delete some first"
+            )
         return False
 
-    async def _put_cut(self, row: CutRow, ends: dict[int, int]) -> None:
+    async def _put_savepoint(self, row: CutRow, ends: dict[int, int]) -> None:
         ends = {key: end for key, end in ends.items() if end}
-        if len(ends) > CUT_QUEUES_MAX:
-            raise _refused(f"{len(ends)} queues have messages here; a cut takes at most {CUT_QUEUES_MAX}")
+        if len(ends) > SAVEPOINT_QUEUES_MAX:
+            raise _refused(
+                f"a savepoint can cover at most {SAVEPOINT_QUEUES_MAX} queues, but {len(ends)} have messages in this "
+                "replica group"
+            )
         await self._admission.apply(
-            [ops.ProgressPut(CUT, row.name, row.to_json()), ops.ProgressPut(ENDS, row.name, cbor2.dumps(ends))]
+            [ops.ProgressPut(SAVEPOINT, row.name, row.to_json()), ops.ProgressPut(ENDS, row.name, cbor2.dumps(ends))]
         )
 
     @route(RequestCode.DELETE_CUT, destructive=True)
-    async def delete_cut(self, request: Request) -> bytes:
-        """Code 9055."""
-        name = _CutHeader.from_ext(request.ext).name
+    async def delete_savepoint(self, request: Request) -> bytes:
+        """Delete a savepoint. Succeed if it does not exist."""
+        name = _SavepointHeader.from_ext(request.ext).name
         if self._state.settings.feature_level >= ops.LEVEL_4:
-            await self._admission.apply([ops.ProgressDel(CUT, name), ops.ProgressDel(ENDS, name)])
+            await self._admission.apply([ops.ProgressDel(SAVEPOINT, name), ops.ProgressDel(ENDS, name)])
         return request.success()
 
     @route(RequestCode.LIST_CUTS, right=INSPECT)
-    async def list_cuts(self, request: Request) -> bytes:
-        """Code 9056."""
+    async def list_savepoints(self, request: Request) -> bytes:
+        """List the savepoints."""
         await self._replicator.barrier()
-        rows = self._state.progress.of_kind(CUT).values()
+        rows = self._state.progress.of_kind(SAVEPOINT).values()
         return request.success(body=encode_body([CutRow.from_json(row) for row in rows if isinstance(row, bytes)]))
 
     @route(RequestCode.READ_CUT, right=INSPECT)
-    async def read_cut(self, request: Request) -> bytes:
-        """Code 9057: all topics there are now, with the queues that had messages before the cut."""
+    async def read_savepoint(self, request: Request) -> bytes:
+        """Return all current topics, and a savepoint's offsets for the queues that had messages before it."""
         await self._replicator.barrier()
-        stored = self._state.progress.get(ENDS, _CutHeader.from_ext(request.ext).name)
+        stored = self._state.progress.get(ENDS, _SavepointHeader.from_ext(request.ext).name)
         ends = cbor2.loads(stored) if isinstance(stored, bytes) else {}
         page = Page(request.ext)
         topics = page.names(info.name for info in self._state.topics.all() if self._counts(info))
-        offsets = [] if page.after else self._rows(ends)  # at most `CUT_QUEUES_MAX`
+        offsets = [] if page.after else self._rows(ends)  # at most `SAVEPOINT_QUEUES_MAX`
         return request.success(page.ext, body=Places(offsets=offsets, topics=topics).to_json())
 
-    # --- where a consumer group stood
+    # --- past offsets of a consumer group
 
     @route(RequestCode.QUERY_PAST_OFFSETS, pool="query", right=see_group("consumerGroup"))
-    async def stood(self, request: Request) -> bytes:
-        """Code 9058. `more`: the search goes on when the same is asked again."""
-        header = _StoodHeader.from_ext(request.ext)
+    async def past_offsets(self, request: Request) -> bytes:
+        """Return a consumer group's offsets at a past time. If the response sets `more`, repeat the request."""
+        header = _PastOffsetsHeader.from_ext(request.ext)
         await self._replicator.barrier()
         if header.timestamp > self._admission.log_time() + AHEAD_MS:
-            raise _refused("that time is yet to come")
-        if self._searching.locked():  # waiting here would take the workers of other queries
+            raise _refused("the timestamp is in the future")
+        if self._searching.locked():  # waiting for the lock would tie up the workers that other queries need
             return request.success(body=Places(more=True).to_json())
         async with self._searching:
             try:
                 found = await self._search(header)
             except LookupError:
-                raise _refused(f"retention has deleted the log of that time at {self._config.broker_name}") from None
+                raise _refused(
+                    f"the log for that time was deleted by retention on {self._config.broker_name}"
+                ) from None
             except (StoreError, OSError) as error:
-                raise Refused(ResponseCode.SYSTEM_ERROR, f"the log cannot be read: {error}") from None
+                raise Refused(ResponseCode.SYSTEM_ERROR, f"cannot read the log: {error}") from None
         topics = [topic for topic in found.topics if self._access.sees(request, TOPIC, topic)]
         offsets = [row for row in found.offsets if self._access.sees(request, TOPIC, row[0])]
         return request.success(body=Places(topics=topics, offsets=offsets, more=found.more).to_json())
 
-    async def _search(self, header: _StoodHeader) -> Places:
+    async def _search(self, header: _PastOffsetsHeader) -> Places:
         until = trio.current_time() + WORK_S
         search = self._searches.pop(header, None) or await self._begin(header)
         if search is None:
@@ -368,20 +376,23 @@ class History(Feature):
                 return Places(more=True)
         if moved := self._rows({key_of(tid, 0): 0 for tid in sorted(search.remapped)}):
             raise _refused(
-                f"the logical queues of {moved[0][0]} were changed since: name other topics, or a later time"
+                f"the logical queues of topic {moved[0][0]} have changed since that time: choose other topics or "
+                "a later time"
             )
         unknown = self._rows(dict.fromkeys(search.open, 0))
-        if self._store.log.first_index > 1:  # else the group had not begun to read them
+        # otherwise the log is complete, so the group had not started reading these queues
+        if self._store.log.first_index > 1:
             for key in search.open:
                 if not await self._was_empty(key, header.timestamp) and (lost := self._rows({key: 0})):
                     raise _refused(
-                        f"retention has deleted the log that would say where {header.consumer_group} stood in queue"
-                        f" {queue_of(key)} of {lost[0][0]}, if it read that then: name other topics, or a later time"
+                        f"cannot determine the offset of {header.consumer_group} in queue {queue_of(key)} of "
+                        f"topic {lost[0][0]} at that time, because retention has deleted the log that would show "
+                        "it: choose other topics or a later time"
                     )
         rows = self._rows(search.found)
         return Places(offsets=rows, topics=sorted({row[0] for row in (*rows, *unknown)}))
 
-    async def _begin(self, header: _StoodHeader) -> _Search | None:
+    async def _begin(self, header: _PastOffsetsHeader) -> _Search | None:
         state, wanted = self._state, set(header.topics.split())
         group = state.groups.get(header.consumer_group)
         tids = {info.tid for info in state.topics.all() if self._counts(info) and (not wanted or info.name in wanted)}
@@ -401,7 +412,7 @@ class History(Feature):
         return search
 
     async def _was_empty(self, key: int, time_ms: int) -> bool:
-        """Whether a queue that was always here had never had a message at this time."""
+        """Return whether a queue that never moved had not received any message by this time."""
         queue = self._queues.find(key)
         if queue is None or queue.has_moved:
             return False
@@ -411,7 +422,7 @@ class History(Feature):
         return names.is_users_topic(info.name, self._config.cluster_name, self._config.broker_name)
 
     def _rows(self, offsets: dict[int, int]) -> list[tuple[str, str, int, int]]:
-        """As `Places` has them, without topics that were deleted."""
+        """Convert offsets to the rows of `Places`, omitting deleted topics."""
         topics = self._state.topics
         return [
             (info.name, self._queues.broker_name(info), queue_of(key), offset)

@@ -1,9 +1,9 @@
-"""Discovery of master-slave replicas through the name servers: founding a group, joining it, finding a new master.
+"""Discovery of master-slave replicas through the name servers: bootstrapping a group, joining it, finding a new master.
 
-An empty master founds its group only when no replica registered under its brokerName holds data: otherwise a master
-whose disk was lost would begin a second history. It looks for two seconds, since the others may be starting, too. An
-empty slave, and a replica that has heard of no master for a while, ask who leads and ask that one to be let in. A
-waiting replica logs now and then for which one it waits.
+An empty master bootstraps its group only if no replica registered under its brokerName holds data. Otherwise a master
+that lost its disk would start a second history. It polls for two seconds first, since the other replicas may be
+starting too. An empty slave, or a replica that has had no master for a while, looks up the master and sends it a join
+request. A waiting replica periodically logs what it is waiting for.
 """
 
 from __future__ import annotations
@@ -38,18 +38,17 @@ log = logging.getLogger(__name__)
 POLL_S = 0.2
 POLL_MAX_S = 2.0
 POLL_BACKOFF = 1.25
-"""A replica that finds no master asks less and less often (after ten seconds every two); as often as at first once its
-links bring news."""
+"""The factor by which the polling interval grows while there is no master. A role change resets the interval."""
 LOST_S = 3.0
-"""A replica that belongs to a group and knows no master for so long looks for one elsewhere."""
+"""How long a member of a group goes without a master before it searches through the name servers."""
 LOG_INTERVAL_S = 10.0
 FOUND_S = 2.0
-"""How long an empty master waits for a replica with its group's data to register, before it founds the group."""
+"""How long an empty master waits for a replica with the group's data to register, before it bootstraps the group."""
 REQUEST_TIMEOUT_S = 1.0
 
 
 class Joining:
-    """Runs beside one master-slave replica."""
+    """The discovery task of one master-slave replica."""
 
     def __init__(
         self,
@@ -65,12 +64,12 @@ class Joining:
         self._address = address
         self._name_servers = name_servers
         self._has_name_servers = bool(config.namesrv or config.address_page)
-        self._next_word = 0.0
-        self._news = trio.Event()
+        self._next_log_at = 0.0
+        self._role_changed = trio.Event()
         self._alone_since = trio.current_time()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Look for the others while there is need, until cancelled."""
+        """Search for the other replicas whenever there is no master, until cancelled."""
         task_status.started()
         replicator = self._replicator
         lost_since = trio.current_time()
@@ -78,26 +77,26 @@ class Joining:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._listen)
             while True:
-                self._news = trio.Event()
+                self._role_changed = trio.Event()
                 if replicator.leader.leader_id:
                     lost_since, pause = trio.current_time(), POLL_S
                 elif not replicator.formed or trio.current_time() - lost_since >= LOST_S:
                     await self._poll()
                     pause = min(pause * POLL_BACKOFF, POLL_MAX_S)
                 with trio.move_on_after(pause):
-                    await self._news.wait()
+                    await self._role_changed.wait()
                     pause = POLL_S
 
     async def _listen(self) -> None:
-        """A role that changes: a master may be there now, or the one there was is gone."""
+        """Wake the loop on each role change, since a master may have appeared or disappeared."""
         async for _event in self._replicator.subscribe():
-            self._news.set()
+            self._role_changed.set()
 
     async def _poll(self) -> None:
         config, replicator = self._config, self._replicator
         others = await self._others()
         if others is None:
-            self._log("no name server answers: whether this group has data elsewhere is not known")
+            self._log("no name server is reachable, so it is unknown whether another replica holds this group's data")
             self._alone_since = trio.current_time()
             return
         statuses = [status for address in others if (status := await self._status(address)) is not None]
@@ -108,17 +107,17 @@ class Joining:
             return
         elif any(status["formed"] for status in statuses):
             names = ", ".join(status["node"] for status in statuses if status["formed"])
-            self._log(f"{names} holds this group's data and has no master: promote it")
+            self._log(f"this replica group has no master, but its data is on {names}: promote a replica that holds it")
         elif config.broker_id == 0:
             if not self._has_name_servers or trio.current_time() - self._alone_since >= FOUND_S:
                 replicator.may_found = True
-            return  # still alone
+            return  # still alone, so keep `_alone_since`
         else:
-            self._log("the master of this group is not there yet")
+            self._log("waiting for the master of this replica group")
         self._alone_since = trio.current_time()
 
     async def _others(self) -> list[str] | None:
-        """Client addresses of the other replicas that are registered; None when no name server answers."""
+        """Return the client addresses of the other registered replicas, or None if no name server responds."""
         if not self._has_name_servers:
             return []
         found: dict[str, None] = {}
@@ -135,7 +134,7 @@ class Joining:
         return list(found) if responded else None
 
     async def _status(self, address: str) -> dict[str, Any] | None:
-        """What the replica at an address says of itself; None when it says nothing."""
+        """Return the status that the replica at an address reports, or None if there is no valid response."""
         ext = {"group": self._config.broker_name}
         response = await self._request(address, Command(code=RequestCode.GROUP_STATUS, ext=ext))
         if response is None:
@@ -176,23 +175,23 @@ class Joining:
             try:
                 response = await self._client.invoke(address, command)
             except TrimqError as error:
-                log.debug("no answer", extra={"address": address, "error": str(error)})
+                log.debug("no response", extra={"address": address, "error": str(error)})
                 return None
             if response.code == ResponseCode.SUCCESS:
                 return response
             if command.code == RequestCode.JOIN_GROUP:
-                self._log(f"the master does not let this replica in: {response.remark}")
+                self._log(f"the master rejected this replica's join request: {response.remark}")
         return None
 
     def _log(self, what: str) -> None:
         now = trio.current_time()
-        if now >= self._next_word:
-            self._next_word = now + LOG_INTERVAL_S
+        if now >= self._next_log_at:
+            self._next_log_at = now + LOG_INTERVAL_S
             log.warning("%s", what, extra={"broker": self._config.broker_name, "node": self._replicator.node_id})
 
 
 class InSyncRecorder(Feature):
-    """Keeps in the log which replicas are in sync with a master, for an operator who has to decide on a promotion."""
+    """Logs which replicas are in sync with the master, to help an operator choose one to promote."""
 
     @leader_task
     async def run_term(self) -> None:

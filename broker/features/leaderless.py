@@ -1,14 +1,16 @@
 """Consumer offsets while no leader is known.
 
-An election is short, but a majority may be gone for long, and consumers go on reading what is committed. So a replica
-that knows no leader keeps offset updates (the highest wins) and answers queries with max(applied, kept) marked
-`provisional=1`; an update that wants an answer is still refused, since no client may be told "stored". As soon as a
-leader is known the kept rows travel to it as ordinary updates, whose rules never let an offset go back.
+An election is short, but a majority may be unavailable for a long time, during which consumers keep reading committed
+messages. A replica without a leader therefore keeps offset updates as *provisional* (the highest wins), and responds to
+queries with max(applied, provisional), marked `provisional=1`. An update that expects a response still gets an error,
+because it is not durable. Once a leader is known, the provisional offsets are sent to it as ordinary updates, which
+never move an offset backwards.
 
-A master may be down for minutes, and no slave takes over by itself. So a slave then serves all consumers (`alone`):
-consumer lists (38) from the heartbeats that it gets like every replica, committed offsets and the bounds of queues from
-what it has. Consumers that start meanwhile find their share, and begin. Under Raft it does not: there a replica without
-a leader is on the wrong side of a partition, and the consumers on the other side go on.
+A master may be down for minutes, and no slave takes over automatically. A slave then serves all consumers itself
+(`alone`): consumer lists from the heartbeats that every replica receives, and committed offsets and queue bounds from
+its own state. Consumers that start in the meantime get their assignment and can consume. This does not apply under
+Raft, where a replica without a leader is on the minority side of a partition and the consumers on the other side
+continue.
 """
 
 from __future__ import annotations
@@ -43,24 +45,25 @@ __all__ = ["Leaderless"]
 log = logging.getLogger(__name__)
 
 PATIENCE_S = 1.5
-"""A master may be back in a moment (it restarts, another one is promoted): so long its answers are waited for.
+"""How long a slave waits before it serves consumers alone, since the master may restart or be replaced quickly.
 
-Nobody is elected there, so `raftElectionMs` does not count."""
+Master-slave groups hold no elections, so `raftElectionMs` does not apply.
+"""
 
 
 class Leaderless(Feature):
-    """Offsets of one replica in times without a leader."""
+    """The provisional offsets of one replica while it has no leader."""
 
     def __init__(self, replica: ReplicaContext, forwarder: Forwarder, members: Callable[[str], list[str]]) -> None:
+        """`members` returns the client ids of a consumer group, as this replica sees them."""
         super().__init__(replica)
-        """`members`: the client ids of a consumer group, as this replica sees them."""
         self._members = members
         self._forwarder = forwarder
         self._leaderless_since = trio.current_time()
 
     @property
     def alone(self) -> bool:
-        """Is this a slave that has heard of no master for a while?"""
+        """Whether this replica is a slave that has had no master for `PATIENCE_S`."""
         replicator = self._replicator
         if replicator.strategy == RAFT or replicator.leader.leader_id or not replicator.serves_reads:
             return False
@@ -72,29 +75,32 @@ class Leaderless(Feature):
         return cbor2.dumps(rows) if rows else b""
 
     def unpack(self, data: bytes) -> None:
-        """Take over what an earlier run kept. Bytes that cannot be read are of a newer version: nothing is lost but
-        these few offsets, which nobody was told."""
+        """Restore the provisional offsets of an earlier process run.
+
+        Unreadable data comes from a newer version and is dropped. That is safe, because these offsets were never
+        acknowledged.
+        """
         try:
             rows = cbor2.loads(data) if data else []
             for group, topic, queue, offset in rows:
                 self._admission.leader_term.provisional.put(str(group), str(topic), int(queue), int(offset))
         except (cbor2.CBORDecodeError, ValueError, TypeError) as error:
-            log.warning("offsets kept without a leader cannot be read", extra={"error": str(error)})
+            log.warning("cannot read the saved provisional offsets", extra={"error": str(error)})
 
     def note(self, command: Command) -> None:
-        """A leader-only request arrived and no leader is known: keep it if it is an offset update."""
+        """Keep a leader-only request as provisional if it is an offset update and no leader is known."""
         if command.code != RequestCode.UPDATE_CONSUMER_OFFSET or self._replicator.leader.leader_id:
             return
         try:
             header = UpdateOffsetHeader.from_ext(command.ext)
         except ProtocolError:
-            return  # it gets its answer where it is served or refused
+            return  # the request gets its error where it is served or rejected
         self._admission.leader_term.provisional.put(
             header.consumer_group, header.topic, header.queue_id, header.commit_offset
         )
 
     def respond(self, command: Command, outcome: WriteOutcome) -> bytes | None:
-        """A provisional answer to a question that found no leader in time; None for what only a leader may say."""
+        """Return a provisional response to a query that found no leader in time, or None if it needs a leader."""
         if outcome.result is not EntryFate.LOST:
             return None
         try:
@@ -103,7 +109,7 @@ class Leaderless(Feature):
             if command.code == RequestCode.GET_CONSUMER_LIST_BY_GROUP and self._replicator.strategy != RAFT:
                 return self._consumers(command, ConsumerListHeader.from_ext(command.ext).consumer_group)
         except ProtocolError:
-            pass  # it gets its answer where it is served or refused
+            pass  # the request gets its error where it is served or rejected
         return None
 
     def _consumers(self, command: Command, group: str) -> bytes | None:
@@ -134,7 +140,7 @@ class Leaderless(Feature):
 
     @on_role_change
     def role_changed(self, event: RoleEvent) -> None:
-        """Another replica leads: hand over what was kept. (A leader's own rows: `PendingCollector`.)"""
+        """Send the provisional offsets to a new leader. If that is this replica, `PendingCollector` handles them."""
         if event.leader.leader_id:
             self._leaderless_since = math.inf
         else:

@@ -1,8 +1,8 @@
-"""The configuration in force: this replica's file, overridden by the settings of the whole group (op 12).
+"""The effective configuration: this replica's file, overridden by the settings of the replica group (op 12).
 
-A few keys may be changed while the group runs (`updateBrokerConfig`): they are entries of the log, so all replicas and
-every later leader follow, and a restart changes nothing. A part that keeps a copy of such a key gets a new one here as
-soon as the entry is applied.
+A few settings can be changed at run time (`updateBrokerConfig`). They are stored in the log, so they apply to all
+replicas and survive failovers and restarts. Components that cache such a setting are updated here as soon as the entry
+is applied.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ _FIELDS = {
     "fileReservedTime": "reserved_hours",
     "diskMaxUsedSpaceRatio": "disk_used_ratio",
 }
-"""The keys of `metadata.settings.ALLOWED` → the field of the configuration."""
+"""Maps the keys of `metadata.settings.ALLOWED` to the fields of the configuration."""
 
 
 def creation_rules(config: BrokerConfig) -> CreationRules:
-    """What may be created without being asked for."""
+    """Return the rules for auto-creating topics and consumer groups."""
     return CreationRules(
         auto_create_topic=config.auto_create_topic,
         auto_create_group=config.auto_create_group,
@@ -36,30 +36,30 @@ def creation_rules(config: BrokerConfig) -> CreationRules:
 
 
 def in_force(config: BrokerConfig, state: GroupState) -> BrokerConfig:
-    """This replica's configuration with the settings of its group over it."""
+    """Return this replica's configuration, overridden by the settings of its replica group."""
     held = state.settings.all()
     found = {field: check(key, held[key]) for key, field in _FIELDS.items() if key in held}
-    changed = replace(config, **found)  # type: ignore[arg-type]  # each by the parser of its key
-    # As in a file: messages that have not expired go at no lower share than those that have.
+    changed = replace(config, **found)  # type: ignore[arg-type]  # each value comes from its key's parser
+    # As in a file, the disk usage that deletes unexpired messages is never below the one that deletes expired ones.
     return replace(changed, disk_clean_ratio=max(changed.disk_clean_ratio, changed.disk_used_ratio))
 
 
 class LiveConfig(Feature):
-    """Keeps the parts of one replica at the settings of its group."""
+    """Applies the replica group's settings to the components of one replica."""
 
     def __init__(self, replica: ReplicaContext) -> None:
         super().__init__(replica)
         self.now = self._config
-        """The configuration in force."""
+        """The effective configuration."""
         self._state.on_settings.append(self.changed)
         self.changed()
 
     def value(self, key: str) -> object:
-        """What is in force of a key that may be changed."""
+        """Return the effective value of a setting that can be changed at run time."""
         return getattr(self.now, _FIELDS[key])
 
     def changed(self) -> None:
-        """The group's settings changed (or were recovered)."""
+        """Apply the replica group's settings after they have changed or been recovered."""
         self.now = in_force(self._config, self._state)
         self._admission.leader_term.config = replace(
             self._admission.leader_term.config, creation=creation_rules(self.now)
@@ -68,10 +68,10 @@ class LiveConfig(Feature):
 
 
 def check(key: str, value: str) -> object:
-    """The value of a key as the configuration has it. Raises `ConfigError` naming key, value and allowed range."""
+    """Parse the value of a setting. Raises `ConfigError` with the key, the value and the allowed range."""
     if key not in _FIELDS:
         raise ConfigError(
-            f"{key} cannot be changed while the group runs: change its file and restart;"
-            f" by request {', '.join(_FIELDS)}"
+            f"{key} cannot be changed at run time: edit the configuration file and restart (changeable at run "
+            f"time: {', '.join(_FIELDS)})"
         )
     return getattr(parse_settings({key: value}).config, _FIELDS[key])

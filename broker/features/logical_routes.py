@@ -1,13 +1,13 @@
-"""The requests about logical queues that may wait for other replica groups, and so get a task of their own.
+"""Requests about logical queues that may wait for other replica groups, and therefore run in their own task.
 
-Most run their ordinary handler there, which reads a `Queue`. The rest belongs to the move protocol:
+Most of them just run their ordinary handler, which reads a `Queue`. The rest are part of the move protocol:
 
-- sends, which are stored once across a move (`broker.features.logical_sends`);
-- sends of a FIFO message group whose queue is elsewhere (`broker.features.message_groups`);
-- reads of one chain item by the queue's owner (`broker.features.chain_items`);
-- atomic sends to queues that have moved, and the first pop, which raises the feature level;
-- locks, which are split by owner;
-- send-backs and ends of transactions, which name a log position but not its replica group.
+- sends, which are deduplicated across a move (`broker.features.logical_sends`)
+- sends of a FIFO message group whose queue is in another replica group (`broker.features.message_groups`)
+- reads of one mapping item by the queue's owner (`broker.features.chain_items`)
+- atomic sends to queues that have moved, and the first pop, which raises the feature level
+- locks, which are split by owner
+- send-backs and ends of transactions, which give a log position but not its replica group
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class LogicalRoutes(Feature):
     def _detach_plain(self, handler: Slow | None, request: Request) -> Slow | None:
         return handler if request.ext.get("topic") in self._logical else None
 
-    # --- hot requests that have to wait first
+    # --- hot requests that must wait first
 
     def _detach_pop(self, route: RequestRoute, request: TypedRequest[PopHeader]) -> Slow | None:
         if self._state.settings.feature_level >= LEVEL_5 or not self._queues.is_logical(request.header.topic):
@@ -129,7 +129,7 @@ class LogicalRoutes(Feature):
         try:
             named = {(each.topic, each.queue) for each in decode_atomic(request.body)} if self._logical else set()
         except ProtocolError:
-            return None  # its handler refuses it
+            return None  # its handler rejects it
         moved = [
             (name, number)
             for name, number in sorted(named)
@@ -140,7 +140,9 @@ class LogicalRoutes(Feature):
     async def _atomic_after_move(
         self, route: RequestRoute, moved: list[tuple[str, int]], request: Request
     ) -> bytes | None:
-        """A refusal sends the producer to the new owner, so a deposed leader must not give it."""
+        """Serve the send after a read barrier. A rejection redirects the producer, so a deposed leader must not issue
+        it.
+        """
         for name, number in moved:
             await self._owners.at_rest(name, number)
         await self._replicator.barrier()
@@ -152,7 +154,10 @@ class LogicalRoutes(Feature):
         return self._locks if _LOGICAL_NAME in request.command.body else None
 
     async def _locks(self, request: Request) -> bytes:
-        """Codes 41 and 42, each queue at its owner. All or a refusal, since a queue that is left out counts as lost."""
+        """Lock or unlock each queue at its owner.
+
+        If any owner fails, the whole request fails, because a client treats a queue missing from the response as lost.
+        """
         body, owners = LockRequest.from_json(request.command.body), self._owners
         here: list[MQ] = []
         away: dict[tuple[str, str], list[MQ]] = {}
@@ -172,7 +177,7 @@ class LogicalRoutes(Feature):
             owned += LockResponse.from_json(response.body).lockOKMQSet
         return request.success(body=LockResponse(lockOKMQSet=owned).to_json())
 
-    # --- requests that name a log position
+    # --- requests that give a log position
 
     def _detach_send_back(self, request: Request) -> Slow | None:
         topic = request.ext.get("originTopic")
@@ -183,19 +188,19 @@ class LogicalRoutes(Feature):
         return self._take_back if ambiguous else None
 
     async def _take_back(self, request: Request) -> bytes | None:
-        """Code 36. The message's id decides in which replica group's log the position lies."""
+        """Serve a send-back, using the message id to determine which replica group's log the position refers to."""
         header = SendBackHeader.from_ext(request.ext)
         if not header.origin_topic:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"{header.group} reads logical queues, where a position alone may be that of another message:"
-                " name originTopic and originMsgId",
+                f"consumer group {header.group} reads logical queues, where a log position alone is ambiguous: "
+                "pass originTopic and originMsgId",
             )
         self._access.require(request, SUB, header.origin_topic)
         if await self._send_back.has(header):
             self._admission.ensure_group(header.group)
             return await self._send_back.take(request, header)
-        gone = f"message {header.origin_msg_id} is not kept any more"
+        gone = f"message {header.origin_msg_id} is no longer stored"
         return await self._at_others(request, [header.origin_topic], gone)
 
     def _detach_end(self, request: Request) -> Slow | None:
@@ -203,7 +208,7 @@ class LogicalRoutes(Feature):
         return self._end_transaction if (topic in self._logical if topic else self._logical) else None
 
     async def _end_transaction(self, request: Request) -> bytes | None:
-        """Code 37, likewise. Older clients name no topic."""
+        """End a transaction in the replica group that has its half message. Older clients omit the topic."""
         header, forwarded = EndTransactionHeader.from_ext(request.ext), "hops" in request.ext
         if not header.commit_or_rollback or await self._has_half(header, forwarded=forwarded):
             return await self._transactions.end(request)
@@ -212,7 +217,7 @@ class LogicalRoutes(Feature):
             with suppress(Refused):
                 self._access.require(request, PUB, topic)
                 topics.append(topic)
-        gone = f"no topic that you may send to has half message {header.msg_id}"
+        gone = f"half message {header.msg_id} was not found in any topic that you may send to"
         return await self._at_others(request, topics, gone)
 
     async def _has_half(self, header: EndTransactionHeader, *, forwarded: bool) -> bool:
@@ -226,7 +231,7 @@ class LogicalRoutes(Feature):
         return not named.isdisjoint(ids) if named else not (topic in self._logical or forwarded)
 
     async def _at_others(self, request: Request, topics: list[str], gone: str) -> bytes:
-        """The response of that other replica group of these topics which has the request's message."""
+        """Forward the request to these topics' other replica groups, and relay the first successful response."""
         refusal = Refused(ResponseCode.NO_MESSAGE, gone)
         for topic in topics if "hops" not in request.ext else ():
             named = structs.replace(request.command, ext={**request.ext, "topic": topic})

@@ -1,11 +1,11 @@
-"""Sends to logical queues (RocketMQ's static topics), which are stored once across a move.
+"""Sends to logical queues (RocketMQ's static topics), with deduplication across a move.
 
-trimq's producer names the generation of the chain item that may store its send. A replica group stores it only in that
-item. If the item is sealed, the group responds from what it has stored, or reports that it has nothing and names the
-new owner (501). Only then does the producer continue there.
+trimq's producer specifies the generation of the mapping item that may store its send, and a replica group stores it
+only in that item. If the item is sealed, the group either responds with the copy that it has stored, or reports that it
+has none and names the new owner (NOT_LEADER_FOR_QUEUE). Only then does the producer switch to the new owner.
 
-Other clients name no generation. Their sends are forwarded to the owner, which for `DUPLICATE_WINDOW_MS` after a move
-first asks the previous owner whether a send is a duplicate.
+Other clients specify no generation. Their sends are forwarded to the owner, which for `DUPLICATE_WINDOW_MS` after a
+move first checks with the previous owner whether a send is a duplicate.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ __all__ = ["LogicalSends"]
 
 
 DUPLICATE_WINDOW_MS = 10_000
-"""RocketMQ's clients repeat a send within this time, or not at all."""
+"""RocketMQ's clients retry a send within this time or not at all."""
 
 _NOT_HERE = (ResponseCode.NOT_LEADER_FOR_QUEUE, ResponseCode.OUT_OF_SEQUENCE, ResponseCode.TOPIC_NOT_EXIST)
-"""The responses of a replica group that has not stored a send, and will not."""
+"""The response codes of a replica group that has not stored a send and never will."""
 
 
 @dataclass(slots=True, eq=False)
 class _RelayedReply:
-    """The way back to a client whose send another replica group has forwarded (a `ReplyTo`)."""
+    """The `ReplyTo` for a client whose send was forwarded by another replica group."""
 
     relay: ReplyTo
     peer: str
@@ -57,11 +57,11 @@ class _RelayedReply:
 
     @property
     def lost(self) -> bool:
-        return self.relay.closed  # the group that forwarded it may have died with the response
+        return self.relay.closed  # the forwarding group may have crashed before relaying the response
 
     @property
     def forwarded_by(self) -> str | None:
-        """The replica that holds the other group's connection, if that is another one."""
+        """The replica that holds the other group's connection, or None if it is this one."""
         return getattr(self.relay, "forwarded_by", None)
 
     def send(self, frame: bytes) -> None:
@@ -69,10 +69,10 @@ class _RelayedReply:
 
 
 class LogicalSends(Feature):
-    """Takes the sends of one replica to logical queues."""
+    """Serves one replica's sends to logical queues."""
 
     start_task: Callable[[Request, Slow], None]
-    """The dispatcher's, which is made later."""
+    """The dispatcher's method, assigned later because the dispatcher is created after this feature."""
 
     def __init__(self, replica: ReplicaContext, sends: SendProcessor, transit: TransitForwarder) -> None:
         super().__init__(replica)
@@ -84,18 +84,20 @@ class LogicalSends(Feature):
         """The connections over which other replica groups have forwarded sends."""
 
     def accept(self, request: Request) -> Awaitable[bytes | None]:
-        """The work for a send; it has to be awaited. Sends get their places in the order of these calls."""
+        """Return the work for a send, which the caller must await. Sends are stored in the order of these calls."""
         header = SendHeader.from_ext(request.ext)
         if "origin" in request.ext and isinstance(request.reply, Connection) and not request.reply.closed:
             self._relays.add(request.reply)
-        # A send may come back to a group that waits for its response, so each step of its way has a line of its own.
+        # A send may return to a group that is waiting for its response, so each hop is ordered separately.
         step = f"{request.ext.get('hops')} {request.ext.get('lo')}"
         line = request.ext.get("origin", request.reply.peer), header.topic, header.queue_id, step
         return self._order.join(line, lambda placed: self._send(header, placed, request))
 
     @on_connection_closed
     def closed(self, connection: Connection) -> None:
-        """A connection has ended. If it was another group's, the clients behind that may send their last again."""
+        """Record that responses on a closed relay connection may be lost, so that the clients' retries are
+        deduplicated.
+        """
         if connection in self._relays and (term := self._admission.leader_term.present) is not None:
             term.unheard.disconnected(
                 lambda to: isinstance(to, _RelayedReply) and to.relay is connection, self._clock.wall_ms()
@@ -111,8 +113,9 @@ class LogicalSends(Feature):
         if header.pid and logical.generation is None:
             raise Refused(
                 ResponseCode.MESSAGE_ILLEGAL,
-                f"{header.topic} has logical queues, which this producer does not know: upgrade it and the name"
-                " servers, or start it again if it began before the topic was made",
+                f"topic {header.topic} has logical queues, which this producer is unaware of: upgrade the "
+                "producer and the name servers, or restart the producer if it started before the topic was "
+                "created",
             )
         requested: Chain | None = None
         while True:
@@ -124,7 +127,7 @@ class LogicalSends(Feature):
                 )
             if chain is None or logical.generation not in (None, chain[-1].generation):
                 placed.set()
-                await self._replicator.barrier()  # a deposed leader does not know what its successor has stored
+                await self._replicator.barrier()  # a deposed leader cannot see what its successor has stored
                 if await self._owners.topic(info.name) is info:
                     redirect = partial(self._redirect, info, queue)
                     return await self._admit(request, header, redirect, duplicate_only=True)
@@ -141,7 +144,7 @@ class LogicalSends(Feature):
                 return await self._admit(request, header, partial(self._send, header, placed), duplicate_only=False)
 
     def _may_have(self, chain: Chain, header: SendHeader) -> list[str]:
-        """The other groups that may have stored this send before."""
+        """Return the other replica groups that may already have stored this send."""
         if header.pid and not header.again:
             return []
         since = 0 if header.again else self._clock.wall_ms() - DUPLICATE_WINDOW_MS
@@ -151,7 +154,10 @@ class LogicalSends(Feature):
     async def _admit(
         self, request: Request, header: SendHeader, otherwise: Slow, *, duplicate_only: bool
     ) -> bytes | None:
-        """Have the admission respond. If it finds no place here, at once or after a look-up, `otherwise` responds."""
+        """Pass the send to the admission, and run `otherwise` if it does not belong in this replica group.
+
+        The admission may find that out immediately or only after a deduplication lookup.
+        """
         not_here = _NOT_HERE if duplicate_only else (ResponseCode.NOT_LEADER_FOR_QUEUE,)
 
         def on_refusal(refusal: Refused) -> bool:
@@ -170,13 +176,13 @@ class LogicalSends(Feature):
         return None
 
     async def _redirect(self, info: LogicalTopic, queue: int, request: Request) -> bytes:
-        """The response to trimq's producer, whose send names a chain item that is not open here and lacks it."""
+        """Redirect trimq's producer, whose send is for a mapping item that is not open here and does not contain it."""
         chain = info.mapping.owned.get(queue)
         owner = chain[-1].group if chain else await self._owners.next_owner(info, queue)
         generation = chain[-1].generation if chain else -1
         return request.respond(
             ResponseCode.NOT_LEADER_FOR_QUEUE,
-            f"not stored: queue {queue} of {info.name} goes on in {owner}",
+            f"not stored: queue {queue} of topic {info.name} has moved to {owner}",
             {"home": owner, "generation": str(generation), "refused": request.ext["generation"]},
         )
 

@@ -1,14 +1,14 @@
-"""Long polling: requests that found nothing are held, and answered on news, at their deadline or on a change of role.
+"""Long polling: a request that finds nothing is held until messages arrive, its deadline passes or the role changes.
 
-A held request is an entry in a table until there is news for it, its deadline passes or its connection ends: no task,
-timer or event per request. `HeldRequests` files a pull under its queue and a pop under its consumer group and topic
-(`broker.features.pop.waits`). It bounds the held requests, in all and per connection, and keeps their deadlines in a
-wheel of 100 ms slots, so that a sweep costs what is due and not what is held. When it is full a request gets its
-response at once, and the client asks again. It is pure: `now` is passed in.
+A held request is only an entry in a table, with no task, timer or event of its own, and is dropped if its connection
+closes. `HeldRequests` indexes a pull by its queue, and a pop by its consumer group and topic
+(`broker.features.pop.waits`). It limits the number of held requests, in total and per connection. Deadlines are kept in
+a wheel of 100 ms slots, so the cost of a sweep depends on what is due, not on what is held. When the table is full, a
+request gets its response immediately and the client retries. The table is pure: `now` is passed in.
 
-`LongPolling` wakes held pulls. Java's PullRequestHoldService scans all held requests every 5 s and on every message;
-here the dispatcher says which queues an entry touched, and only the pulls of those queues are looked at, once per batch
-of entries. Two tasks per replica, whatever the number of pulls.
+`LongPolling` wakes held pulls. RocketMQ's PullRequestHoldService scans all held requests every 5 s and on every
+message. Here the dispatcher reports which queues an entry touched, and only the pulls on those queues are checked, once
+per batch of entries. Each replica needs two tasks, regardless of the number of pulls.
 """
 
 from __future__ import annotations
@@ -41,15 +41,15 @@ log = logging.getLogger(__name__)
 
 
 SLOT_S = 0.1
-"""Seconds: how late a deadline may be noticed."""
+"""The width of a slot, which is how late a deadline may be noticed."""
 
 PER_LINK_MAX = 8_192
-"""Held pulls of one connection: more queues than one consumer can sensibly own."""
+"""The maximum number of held requests per connection, set above the number of queues that one consumer would own."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class HeldRequest:
-    """A request that may be held, as much of it as an answer needs. Compared by identity."""
+    """The parts of a request that are needed to respond after holding it. Compared by identity."""
 
     reply: ReplyTo
     opaque: int
@@ -58,15 +58,15 @@ class HeldRequest:
     topic: str
     filter: Selection
     deadline: float
-    """Monotonic seconds."""
+    """The deadline in seconds on the monotonic clock."""
     active: bool = field(default=False, init=False)
-    """It is held now."""
+    """Whether the request is currently held."""
     slot: int = field(default=0, init=False)
-    """Of the wheel, while it is held."""
+    """The request's slot in the wheel, while it is held."""
 
     @property
     def key(self) -> Hashable:
-        """The table files it under this."""
+        """The key under which the table indexes the request."""
         raise NotImplementedError
 
 
@@ -83,14 +83,14 @@ class HeldRequests(Component, Generic[H]):
         self._by_link: dict[ReplyTo, dict[H, None]] = {}
         self._wheel: dict[int, dict[H, None]] = {}
         self._next_slot: int | None = None
-        """None of the wheel's slots comes before this one; None: the wheel is empty."""
+        """A lower bound on the wheel's first slot, or None if the wheel is empty."""
         self._count = 0
         self._some = trio.Event()
         self.full: Final = (
-            f"[OVERLOAD]{per_link_max:,} requests of one connection, or {total_max:,} of all"
-            " (pullThreadPoolQueueCapacity), wait for messages already: try again in a second"
+            f"[OVERLOAD]too many requests are waiting for messages, at most {per_link_max:,} per connection and "
+            f"{total_max:,} in total (pullThreadPoolQueueCapacity): try again in a second"
         )
-        """What to say to a request that is not held."""
+        """The remark for a request that cannot be held."""
 
     def __len__(self) -> int:
         return self._count
@@ -99,15 +99,15 @@ class HeldRequests(Component, Generic[H]):
         return key in self._by_key
 
     def waiting(self, key: Hashable) -> list[H]:
-        """The requests under a key, oldest first."""
+        """Return the requests under a key, oldest first."""
         return list(self._by_key.get(key, ()))
 
     def of(self, link: ReplyTo) -> list[H]:
-        """The requests of a connection, oldest first."""
+        """Return the requests of a connection, oldest first."""
         return list(self._by_link.get(link, ()))
 
     def add(self, held: H) -> bool:
-        """Hold it until its deadline. False when a limit is reached: answer it now."""
+        """Hold a request until its deadline. If a limit is reached, return False, and the caller must respond."""
         own = self._by_link.get(held.reply)
         if self._count >= self._total_max or (own is not None and len(own) >= self._per_link_max):
             return False
@@ -149,30 +149,30 @@ class HeldRequests(Component, Generic[H]):
         return found
 
     def take(self, keys: Iterable[Hashable]) -> list[H]:
-        """Remove the requests under these keys, oldest first per key."""
+        """Remove and return the requests under these keys, oldest first for each key."""
         return self._release_all([held for key in keys for held in self._by_key.get(key, ())])
 
     def take_all(self) -> list[H]:
         return self.take(self._by_key)
 
     def cancelled(self, link: ReplyTo, opaques: Collection[int]) -> list[int]:
-        """Its client waits for these no more, though the connection lives. Returns those that were held."""
+        """Remove requests that their client has cancelled, and return the opaques of those that were held."""
         return [held.opaque for held in self._release_all([held for held in self.of(link) if held.opaque in opaques])]
 
     @on_connection_closed
     def closed(self, link: ReplyTo) -> None:
-        """Forget the requests of a connection that has ended."""
+        """Drop the requests of a closed connection."""
         self._release_all(self.of(link))
 
     async def next_slot(self) -> None:
-        """Sleep until something may be due, at least for one slot."""
+        """Sleep until a request may be due, and for at least one slot."""
         if not self._count:
             self._some = trio.Event()
             await self._some.wait()
         await trio.sleep(SLOT_S)
 
     def due(self, now: float) -> list[H]:
-        """Remove what has waited long enough, in order of deadline slots."""
+        """Remove and return the requests whose deadline has passed, in slot order."""
         last = int(now / SLOT_S)
         if self._next_slot is None or self._next_slot > last:
             return []
@@ -184,17 +184,17 @@ class HeldRequests(Component, Generic[H]):
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class HeldPull(HeldRequest):
-    """One pull. Its deadline is 0 when the client did not allow holding."""
+    """A pull. Its deadline is 0 if the client did not allow long polling."""
 
     queue: Queue
     offset: int
-    """Where the client asked to begin."""
+    """The offset that the client requested."""
     scanned: int = field(init=False)
-    """Everything from `offset` up to here was looked at and did not match the filter."""
+    """The messages from `offset` up to this one have been examined and did not match the filter."""
     max_count: int
     max_bytes: int
     is_trimq: bool = False
-    """It may get large responses from the disk too."""
+    """Whether the client is trimq's, which may get large responses from disk too."""
     uid: int | None = None
     """The queue's identity, if the client has requested it."""
 
@@ -210,27 +210,27 @@ HoldTable = HeldRequests[HeldPull]
 """The held pulls of one replica."""
 
 Rerun = Callable[[HeldPull, bool], None]
-"""Look at a pull again; the flag says that it may be held once more."""
+"""Runs a pull again. The flag is True if the pull may be held again."""
 
 SLICE = 256
-"""Pulls looked at between two checkpoints."""
+"""The number of pulls to run between two checkpoints."""
 
 
 class LongPolling(Component):
-    """Owner of the hold table's wake-ups."""
+    """Wakes the pulls in the hold table."""
 
     def __init__(self, table: HoldTable, rerun: Rerun) -> None:
         self._table = table
         self._rerun = rerun
         self._touched: dict[int, None] = {}
-        self._everyone = False
-        self._nobody = False
-        """Nobody may wait on."""
+        self._rerun_all = False
+        self._complete_all = False
+        """Whether all held pulls must be completed without being held again."""
         self._wake = trio.Event()
 
     @on_queues_changed
     def touched(self, touched: Mapping[int, int]) -> None:
-        """Queues (by key) got messages that may be read now. Called by the dispatcher, so it only takes a note."""
+        """Note the keys of queues with new readable messages. The dispatcher calls this, so the work is deferred."""
         table = self._table
         if not len(table):
             return
@@ -243,19 +243,19 @@ class LongPolling(Component):
 
     @on_role_change
     def role_changed(self, event: RoleEvent) -> None:
-        """What a pull outside the queue's bounds is answered depends on the role: look at all of them again."""
-        self._everyone = True
+        """Rerun all held pulls, because the response to a pull outside a queue's bounds depends on the role."""
+        self._rerun_all = True
         self._wake.set()
 
     @on_accounts_changed
     def accounts_changed(self) -> None:
-        """Whoever waits asks again, and is checked again."""
-        self._nobody = True
+        """Complete all held pulls, so that their clients retry and are authorized again."""
+        self._complete_all = True
         self._wake.set()
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Work until cancelled."""
+        """Run until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._sweep)
             task_status.started()
@@ -263,10 +263,10 @@ class LongPolling(Component):
                 await self._wake.wait()
                 self._wake = trio.Event()
                 touched, self._touched = self._touched, {}
-                everyone, self._everyone = self._everyone, False
-                nobody, self._nobody = self._nobody, False
-                pulls = self._table.take_all() if everyone or nobody else self._table.take(touched)
-                await self._poll(pulls, not nobody)
+                rerun_all, self._rerun_all = self._rerun_all, False
+                complete_all, self._complete_all = self._complete_all, False
+                pulls = self._table.take_all() if rerun_all or complete_all else self._table.take(touched)
+                await self._poll(pulls, not complete_all)
 
     async def _sweep(self) -> None:
         while True:

@@ -1,6 +1,6 @@
 """FIFO message groups across replica groups: forwarding a send to the owner of its key, and retiring the old rule.
 
-`broker.queues.keys` chooses the queue. If that lies in another replica group, the gRPC entrance names it in the send
+`broker.queues.keys` chooses the queue. If it is in another replica group, the gRPC server names that group in the send
 (`keyOwner`), and the leader forwards the send there.
 """
 
@@ -30,11 +30,11 @@ __all__ = ["MessageGroups"]
 log = logging.getLogger(__name__)
 
 IDLE_S: Final = 10.0
-"""A topic adopts the key rule when it got no message for so long, and all its messages are consumed."""
+"""A topic adopts the new key rule once it has received no message for this long and is fully consumed."""
 
 
 class MessageGroups(Feature):
-    """One per replica."""
+    """Forwards one replica's FIFO sends, and migrates topics to the new key rule."""
 
     def __init__(self, replica: ReplicaContext, peers: Peers, backlog: Backlog) -> None:
         super().__init__(replica)
@@ -43,7 +43,10 @@ class MessageGroups(Feature):
         self._order = SendOrder()
 
     def forward(self, request: Request) -> Awaitable[bytes | None]:
-        """The work for a send with `keyOwner`; it has to be awaited. A client's sends to one queue keep their order."""
+        """Return the work for a send with `keyOwner`, which the caller must await.
+
+        A client's sends to one queue stay in order.
+        """
         header = SendHeader.from_ext(request.ext)
         line = request.reply.peer, header.topic, header.key_owner, header.queue_id
         return self._order.join(line, lambda _: self._forward(request, header))
@@ -51,7 +54,7 @@ class MessageGroups(Feature):
     async def _forward(self, request: Request, header: SendHeader) -> bytes:
         owners = self._queues.owners
         send = replace(request.command, ext={name: value for name, value in request.ext.items() if name != "keyOwner"})
-        # A topic that this send creates has no route yet, but the template's has the same addresses.
+        # A topic that this send will create has no route yet, but the template topic's route has the same addresses.
         has_template = any(
             each.brokerName == header.key_owner for each in (await owners.route(names.DEFAULT_TOPIC)).brokerDatas
         )
@@ -60,7 +63,7 @@ class MessageGroups(Feature):
 
     @leader_task
     async def run_term(self) -> None:
-        """Let each topic with the old rule adopt the new one when no key can lose its order."""
+        """Switch each topic from the old rule to the new one as soon as that cannot reorder any key."""
         ends: dict[int, int] = {}
         while topics := [topic for topic in self._state.topics.all() if self._may_adopt(topic)]:
             await trio.sleep(IDLE_S)
@@ -71,7 +74,7 @@ class MessageGroups(Feature):
                 unprocessed = await self._backlog.unprocessed(topic, spans)
                 if not unprocessed.messages and self._stored(topic) == ends[topic.tid]:
                     await self._admission.apply([adopt_key_rule(topic)])
-                    log.info("message groups now choose among all replica groups", extra={"topic": topic.name})
+                    log.info("message groups are now distributed over all replica groups", extra={"topic": topic.name})
 
     def _may_adopt(self, topic: Topic) -> bool:
         config = self._config
@@ -82,7 +85,9 @@ class MessageGroups(Feature):
         return sum(map(self._admission.view.next_offset, topic.keys()))
 
     async def _members_know_rule(self) -> bool:
-        """Each replica chooses for its own clients, so all have to change together."""
+        """Return whether all replicas support the new rule. Each routes for its own clients, so all must switch at
+        once.
+        """
         members = self._replicator.replicas
         for node, address in (*members.voters, *members.learners):
             if node != self._replicator.node_id:

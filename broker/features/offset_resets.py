@@ -1,10 +1,13 @@
-"""Offset resets move a consumer group while it runs.
+"""Offset resets, which move a consumer group while it is running.
 
-A reset is one op (6). From then on the log has the new offsets, commits of the old place are ignored (the *fence*), and
-a pull of that consumer group at any other place than the new one is answered "offset moved" to it, held pulls included:
-RocketMQ's clients of every language continue there. The fence ends with the first pull or pop there, or after 60 s.
-trimq's own clients are told as well (220), so that what they have read ahead is dropped at once; with
-`useServerSideResetOffset=false` all members are, each in the form that its language reads, as RocketMQ did before 5.2.
+A reset is one op (6), which stores the new offsets and raises a *fence*. While the fence is up, commits of the old
+position are ignored, and any pull of that consumer group at another offset, including a held pull, gets "offset moved"
+with the new one. RocketMQ's clients in every language continue from there. The fence is lifted by the first pull or pop
+at the new offset, or after 60 s.
+
+trimq's clients are also notified (RESET_CONSUMER_CLIENT_OFFSET), so that they drop their prefetched messages
+immediately. With `useServerSideResetOffset=false` all members are notified, each in the format of its language, as in
+RocketMQ before 5.2.
 """
 
 from __future__ import annotations
@@ -31,11 +34,11 @@ if TYPE_CHECKING:
 __all__ = ["OffsetResets"]
 
 TRIMQ_LANGUAGE = "PYTHON"
-"""The language that our clients say; they move by a word of ours, without a pause."""
+"""The language that trimq's clients report. They are always notified of a reset, and apply it without a pause."""
 
 
 class OffsetResets(Feature):
-    """Resets offsets of consumer groups, in a leader."""
+    """Resets the offsets of consumer groups on the leader."""
 
     def __init__(
         self,
@@ -47,11 +50,13 @@ class OffsetResets(Feature):
         super().__init__(replica)
         self._reach = reach
         self.member_ids = member_ids
-        """Consumer group → the client ids of its members, wherever they are connected."""
+        """Returns the client ids of a consumer group's members, on whichever replica they are connected."""
         self._wake = wake
 
     async def apply(self, group: GroupInfo, targets: Mapping[int, int], who: str, *, timestamp: int = -1) -> None:
-        """Set the offset of each queue (by key); returns when it is applied. Raises as `Admission.apply`."""
+        """Set each queue's offset, by queue key, and wait until that is applied. Raises the errors of
+        `Admission.apply`.
+        """
         if not targets:
             return
         rows = tuple((tid_of(key), queue_of(key), offset) for key, offset in targets.items())
@@ -85,6 +90,6 @@ class OffsetResets(Feature):
 def _command(group: str, topic: str, table: Mapping[MQ, int], timestamp: int, member: Consumer | None) -> Command:
     header = ResetClientHeader(topic=topic, group=group, timestamp=timestamp)
     body = reset_body(table, member.language if member is not None else TRIMQ_LANGUAGE)
-    if member is None or member.language == "JAVA":  # Java, Go and trimq all read this form
+    if member is None or member.language == "JAVA":  # the Java, Go and trimq clients all read this format
         body = bare_keys(body)
     return Command(code=RequestCode.RESET_CONSUMER_CLIENT_OFFSET, ext=header.to_ext(), body=body)

@@ -1,12 +1,12 @@
-"""Offset commits: code 15, and the commit that rides on a pull.
+"""Offset commits: UPDATE_CONSUMER_OFFSET, and the commits that are piggybacked on pulls.
 
-Synchronous; the admission writes them in batches. Which commits count is the admission's rule
-(`broker.log.offset_commits`). What only the processors know is which connection made the newest pull of a queue for a
-consumer group: an offset may go back only at that connection's word.
+The handlers are synchronous. The admission writes commits in batches and decides which ones count
+(`broker.log.offset_commits`). This module adds which connection made a consumer group's latest pull of each queue,
+because only that connection may move the offset backwards.
 
-Where a member of a group begins to read a queue is committed for the group, of an empty queue too: RocketMQ's clients
-commit only what they have consumed, and a consumer that waited in vain before a restart would skip what was sent
-meanwhile.
+The offset at which a member starts reading a queue is committed for its group, even if the queue is empty. RocketMQ's
+clients commit only what they have consumed, so a consumer that received nothing before a restart would otherwise skip
+the messages sent in the meantime.
 """
 
 from __future__ import annotations
@@ -38,21 +38,21 @@ if TYPE_CHECKING:
 __all__ = ["OffsetCommits"]
 
 PULLERS_MAX = 262_144
-"""(consumer group, topic, queue) triples whose newest puller is remembered; beyond it the oldest are forgotten."""
+"""The number of (consumer group, topic, queue) triples whose latest puller is tracked. The oldest are evicted."""
 _STARTS: dict[str, StartPolicy] = {"CONSUME_FROM_FIRST_OFFSET": "first", "CONSUME_FROM_LAST_OFFSET": "last"}
 
 
 @dataclass(slots=True)
 class _Puller:
-    """The connection that made the newest pull of a queue for a consumer group."""
+    """The connection that made a consumer group's latest pull of a queue."""
 
     peer: str
     given: int = 0
-    """It was given the messages before this offset."""
+    """The offset after the messages that were delivered on this connection."""
 
 
 class OffsetCommits(Feature):
-    """Takes offset commits of one replica."""
+    """Serves the offset commits of one replica."""
 
     def __init__(self, replica: ReplicaContext) -> None:
         super().__init__(replica)
@@ -60,16 +60,19 @@ class OffsetCommits(Feature):
 
     @hot_route(RequestCode.UPDATE_CONSUMER_OFFSET, decoder=decode_update_offset, needs=Needs.ADMITTING, right=CONSUME)
     def update(self, request: TypedRequest[UpdateOffsetHeader], reply: ReplyTo) -> bytes | None:
-        """Code 15. Answered when the offset is applied; a oneway commit gets no answer."""
+        """Commit an offset and respond once it is applied. A oneway commit gets no response."""
         header = request.header
         if header.commit_offset < 0:
-            return success(request)  # "I never read this queue": nothing to remember
+            return success(request)  # the client never read this queue, so there is nothing to store
         topic = self._admission.view.topic(header.topic.encode())
         queue = None
         if topic is not None and 0 <= header.queue_id < topic.queue_count:
             queue = self._queues.resolve(topic, header.queue_id)
             if header.queue_uid and header.queue_uid != topic.queue_uid(self._store.log.lineage, queue.number):
-                raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"this offset belongs to an earlier topic {header.topic}")
+                raise Refused(
+                    ResponseCode.TOPIC_NOT_EXIST,
+                    f"this offset belongs to an earlier, deleted topic named {header.topic}",
+                )
         key = (header.consumer_group, header.topic, header.queue_id)
         self._counters.offsets_committed += 1
         newest = self._newest.get(key)
@@ -94,13 +97,13 @@ class OffsetCommits(Feature):
         return None
 
     def _subscribe(self, group: str, topic: str, reply: ReplyTo) -> None:
-        """A group's first commit in a topic creates its subscription."""
+        """Create the subscription on a group's first commit in a topic."""
         if not self._subscriptions.is_known(group, topic):
-            with suppress(Overloaded):  # then its offsets imply one
+            with suppress(Overloaded):  # the group's offsets then imply a subscription
                 self._subscriptions.ensure(group, topic, *self._declared(group, topic, reply))
 
     def _declared(self, group: str, topic: str, reply: ReplyTo) -> tuple[Usage, StartPolicy]:
-        """The filter and the start in the heartbeats of a group's members."""
+        """Return the filter and start policy that the group's members declared in their heartbeats."""
         live = self._clients.consumer_group(group)
         member = None if live is None else live.members.get(reply) or live.newest
         if live is None or member is None:
@@ -114,20 +117,23 @@ class OffsetCommits(Feature):
         if header.sys_flag & PullFlag.SUBSCRIPTION:
             usage = Usage("pull", header.subscription, header.expression_type)
         self._subscriptions.check_unbound(header.consumer_group)
-        with suppress(Refused, Overloaded):  # the next pull tries again
+        with suppress(Refused, Overloaded):  # the next pull retries
             self._subscriptions.observe(header.consumer_group, header.topic, usage, start, spelled=header.subscription)
 
     def _is_tool(self, request: TypedRequest[UpdateOffsetHeader], reply: ReplyTo) -> bool:
-        """Does an operator's tool set this offset? RocketMQ's clone groups and reset queues with plain updates.
+        """Return whether the commit comes from a RocketMQ tool, which clones and resets offsets with plain updates.
 
-        It waits for the answer, over a connection of its own that nobody consumes over. (Ours says `set=1`.)
+        A tool waits for the response, on a connection with no registered client. trimq's tools send `set=1` instead.
         """
         if request.is_oneway or client_of(reply) is not None or not isinstance(reply, Connection):
             return False
         return not request.header.origin and not self._clients.ids_of(reply)
 
     def _set(self, request: TypedRequest[UpdateOffsetHeader], reply: ReplyTo, queue: Queue) -> bool:
-        """Carry out an operator's word that would be ignored as a consumer's: it goes back, or comes after a reset."""
+        """Apply a tool's commit as a reset if it moves backwards or follows a reset. Return whether it was applied.
+
+        Such a commit would be ignored if it came from a consumer.
+        """
         header, key = request.header, queue.key
         group = self._admission.view.group(header.consumer_group)
         if group is None:
@@ -142,7 +148,7 @@ class OffsetCommits(Feature):
         return True
 
     def pulled(self, header: PullHeader, reply: ReplyTo) -> None:
-        """A pull arrived: remember who pulls, and take the commit that rides on it."""
+        """Record which connection made a pull, and apply any piggybacked commit."""
         if (
             not self._subscriptions.is_current(header.consumer_group, header.topic, "pull", header.subscription)
             and self._admission.admitting
@@ -163,20 +169,20 @@ class OffsetCommits(Feature):
             self._commit(header, reply, header.commit_offset, first_poll=False)
 
     def given(self, pull: HeldPull, end: int) -> None:
-        """A pull was answered with the messages before `end`."""
+        """Record that a pull received the messages before `end`."""
         newest = self._newest.get((pull.group, pull.topic, queue_of(pull.key)))
         if newest is not None and newest.peer == pull.reply.peer:
             newest.given = end
 
     def pulled_to(self, group: str, topic: str, queue: int) -> int:
-        """Up to where a connected member of a consumer group has the messages of a queue, consumed or not; else 0."""
+        """Return the offset up to which a connected member has received a queue's messages, consumed or not, or 0."""
         newest = self._newest.get((group, topic, queue))
         if newest is None or all(link.peer != newest.peer for link in self._clients.links(group)):
             return 0
         return newest.given
 
     def _is_member(self, header: PullHeader) -> bool:
-        """Whether this pull is of a group that shares the messages, and not of a tool that reads at random places."""
+        """Return whether a pull is from a group that shares messages, not from a tool reading arbitrary offsets."""
         group = self._clients.consumer_group(header.consumer_group)
         newest = group.newest if group is not None else None
         if group is None or newest is None or group.broadcast:
@@ -194,7 +200,7 @@ class OffsetCommits(Feature):
                 first_poll=first_poll,
             )
         except (Refused, NotLeading, Overloaded):
-            # Nobody was told anything about this commit: the client's next one says the same or more.
+            # This commit was not acknowledged, and the client's next one supersedes it.
             return
         self._subscribe(header.consumer_group, header.topic, reply)
         self._counters.offsets_committed += not first_poll

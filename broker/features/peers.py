@@ -1,4 +1,4 @@
-"""Queries the other members of the replica group, and raises its feature level when all of them know it."""
+"""Queries the other replicas of the replica group, and raises its feature level once all of them support it."""
 
 from __future__ import annotations
 
@@ -25,18 +25,18 @@ log = logging.getLogger(__name__)
 
 REQUEST_TIMEOUT_S = 2.0
 _WORD_OF_LEVEL = {2: "accounts", 3: "level-3", 4: "level-4", 5: "level-5", 6: "level-6"}
-"""How a broker says in HELLO that it knows a feature level."""
+"""The HELLO feature by which a broker declares support for each feature level."""
 
 
 class Peers(Feature):
-    """Asks the other members of the replica group about themselves."""
+    """Queries the capabilities of the other replicas in the replica group."""
 
     def __init__(self, replica: ReplicaContext, invoke: Callable[[str, Command], Awaitable[Command]]) -> None:
         super().__init__(replica)
         self._invoke = invoke
 
     async def raise_level(self, level: int, brings: str) -> None:
-        """Let the leader write the ops of a feature level. Raises `Refused` unless every member knows them."""
+        """Allow the leader to write the ops of a feature level. Raises `Refused` unless every replica supports them."""
         if self._admission.view.tables.settings.feature_level >= level:
             return
         members = self._replicator.replicas
@@ -47,13 +47,13 @@ class Peers(Feature):
             if response is None or _WORD_OF_LEVEL[level] not in Hello.from_json(response.body).features:
                 raise Refused(
                     ResponseCode.SYSTEM_ERROR,
-                    f"{node} ({address or 'of unknown address'}) is down or of a version without {brings}:"
-                    " start it, or upgrade it, first",
+                    f"{node} ({address or 'address unknown'}) is down or runs a version without {brings}: start "
+                    "or upgrade it first",
                 )
         await self._admission.apply([ops.FeatureLevel(level)])
 
     async def hello(self, address: str) -> Command | None:
-        """A member's answer to HELLO; None when it gives none."""
+        """Return a replica's response to HELLO, or None if the request fails."""
         if not address:
             return None
         with trio.move_on_after(REQUEST_TIMEOUT_S):
@@ -61,5 +61,5 @@ class Peers(Feature):
                 response = await self._invoke(address, Command(code=RequestCode.HELLO))
                 return response if response.code == ResponseCode.SUCCESS else None
             except TrimqError as error:
-                log.debug("no answer", extra={"address": address, "error": str(error)})
+                log.debug("no response", extra={"address": address, "error": str(error)})
         return None

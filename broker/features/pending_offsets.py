@@ -1,15 +1,15 @@
-"""Consumer offsets that followers took while there was no leader: a new leader collects them before it answers queries.
+"""Collects the offsets that followers accepted without a leader, before a new leader serves offset queries.
 
-Replicas that knew no leader kept offset updates as provisional (`features/leaderless.py`), and answered queries from
-them, marked so. They travel to the next leader as soon as they know one; but that may be a moment after it answered its
-first query (code 14) from applied state alone, and a consumer that starts in that moment gets messages again which
-another one has finished. So a new ready leader asks every member that it can reach for what it keeps, enters that like
-any other update, and answers 14 only when all of it is applied. After 500 ms it answers anyway: a member that is silent
-for so long may cost a redelivery, never more.
+A replica without a leader keeps offset updates as provisional (`features/leaderless.py`), and sends them to the next
+leader as soon as it learns of one. That may be just after the leader has served its first offset query from applied
+state alone, and a consumer that starts at that moment would receive messages that another has already finished. So a
+new ready leader requests the provisional offsets from every reachable replica, commits them like any other update, and
+serves offset queries only when all are applied. It stops waiting after 500 ms: an unresponsive replica can cause a
+redelivery, but nothing worse.
 
-Peer frames (application channel): `[3, term]` asks, `[4, term, last?]` answers with a CBOR array of
-`[consumer group, topic, queue, offset]`. The member keeps its rows and hands them over itself as well: an update that
-comes twice changes nothing.
+The peer frames, on the application channel, are the request `[3, term]` and the response `[4, term, last?]`, whose body
+is a CBOR array of `[consumer group, topic, queue, offset]`. The follower keeps its rows and also sends them itself,
+which is harmless because updates are idempotent.
 """
 
 from __future__ import annotations
@@ -37,22 +37,22 @@ log = logging.getLogger(__name__)
 ASK: Final = 3
 ROWS: Final = 4
 COLLECT_S: Final = 0.5
-"""How long a new leader waits for members that do not answer."""
+"""How long a new leader waits for unresponsive replicas."""
 CHUNK_ROWS: Final = 16_384
-"""Rows in one frame: a megabyte or two."""
+"""The maximum number of rows in one frame, about one or two megabytes."""
 
 Row = tuple[str, str, int, int]
 
 
 class PendingCollector(Component):
-    """Both sides: answers a leader that asks, and asks when this replica is the new ready leader."""
+    """Both sides of the exchange: requests offsets as the new ready leader, and responds as a follower."""
 
     def __init__(self, admission: Admission, replicator: Replicator, forwarder: Forwarder) -> None:
         self._admission = admission
         self._replicator = replicator
         self._forwarder = forwarder
         self._complete = -1
-        """The term whose collection is over."""
+        """The last term in which collection finished."""
         self._missing: set[str] = set()
         self._moved = trio.Event()
         self._entering = _Entering()
@@ -60,7 +60,7 @@ class PendingCollector(Component):
         forwarder.channels[ROWS] = self._on_response
 
     async def complete(self) -> None:
-        """Return when what the members kept is applied here. Raises NotLeader."""
+        """Wait until the other replicas' provisional offsets are applied here. Raises `NotLeading`."""
         while True:
             event = self._replicator.role
             if not event.ready:
@@ -73,7 +73,7 @@ class PendingCollector(Component):
 
     @leader_task
     async def run_term(self) -> None:
-        """Collect, once per term. A service of the ready leader: cancelled when it is deposed."""
+        """Collect the offsets once at the start of a term. Cancelled if the leader is deposed."""
         began, term = trio.current_time(), self._replicator.role.term
         self._entering = entering = _Entering()
         others = self._others()
@@ -97,7 +97,7 @@ class PendingCollector(Component):
 
     @on_term_end
     def end_term(self) -> None:
-        """Wakes the callers of `complete`, to check again."""
+        """Wake the callers of `complete`, so that they check the role again."""
         self._missing = set()
         self._note()
 
@@ -114,7 +114,7 @@ class PendingCollector(Component):
             try:
                 self._admission.commit_offset(group, topic, queue, offset, response=self._entering.one())
             except (Refused, NotLeading, Overloaded):
-                # Unknown topic, or beyond an end that was never committed: nobody was told that it counts.
+                # The topic is unknown, or the offset is past the committed end. The update was never acknowledged.
                 self._entering.send(b"")
 
     def _note(self) -> None:
@@ -122,9 +122,9 @@ class PendingCollector(Component):
         self._moved = trio.Event()
 
     def _on_response(self, node: str, fields: Sequence[Any], body: memoryview) -> None:
-        """Rows of a member. Late ones count as well, as long as this replica leads."""
+        """Commit a replica's rows. Late ones are accepted too, as long as this replica is the leader."""
         if len(fields) != 3 or type(fields[1]) is not int or type(fields[2]) is not bool:
-            raise CodecError("an answer with pending offsets is malformed")
+            raise CodecError("malformed pending offsets response")
         rows = _rows(body)
         if not self._admission.admitting:
             return
@@ -133,22 +133,22 @@ class PendingCollector(Component):
             self._missing.discard(node)
             self._note()
 
-    # --- the member that is asked
+    # --- the follower
 
     def _on_request(self, node: str, fields: Sequence[Any], body: memoryview) -> None:
         if len(fields) != 2 or type(fields[1]) is not int or len(body):
-            raise CodecError("a question for pending offsets is malformed")
-        # Updates that are parked here go first: what was told before the question must not arrive after the answer.
+            raise CodecError("malformed pending offsets request")
+        # Flush parked updates first, so that an update from before the request cannot arrive after the response.
         self._forwarder.leader_changed()
         self._forwarder.flush()
         rows = self._admission.leader_term.provisional.rows()
-        pieces = [rows[at : at + CHUNK_ROWS] for at in range(0, len(rows), CHUNK_ROWS)] or [[]]
-        for number, piece in enumerate(pieces, 1):
-            self._forwarder.send(node, [ROWS, fields[1], number == len(pieces)], [cbor2.dumps(piece)])
+        chunks = [rows[at : at + CHUNK_ROWS] for at in range(0, len(rows), CHUNK_ROWS)] or [[]]
+        for number, chunk in enumerate(chunks, 1):
+            self._forwarder.send(node, [ROWS, fields[1], number == len(chunks)], [cbor2.dumps(chunk)])
 
 
 class _Entering:
-    """Counts the rows that are entered and not applied yet. It is where their answers go."""
+    """A `ReplyTo` that counts the rows that are submitted but not applied yet."""
 
     peer = "0.0.0.0:0"
     local = "0.0.0.0:0"
@@ -176,7 +176,7 @@ class _Entering:
 
 
 def _frames(data: bytes) -> int:
-    """How many whole frames these are: answers of one pass come joined."""
+    """Count the frames in `data`. The responses of one pass arrive concatenated."""
     count = at = 0
     while at < len(data):
         at += 4 + int.from_bytes(data[at : at + 4], "big")
@@ -189,8 +189,8 @@ def _rows(body: memoryview) -> list[Row]:
         raw: Any = cbor2.loads(bytes(body))  # Any: checked below
         rows = [(group, topic, queue, offset) for group, topic, queue, offset in raw]
     except (cbor2.CBORDecodeError, ValueError, TypeError) as problem:
-        raise CodecError("pending offsets of a member are malformed") from problem
+        raise CodecError("malformed pending offsets from a replica") from problem
     for group, topic, queue, offset in rows:
         if not (type(group) is type(topic) is str and type(queue) is type(offset) is int):
-            raise CodecError("pending offsets of a member are malformed")
+            raise CodecError("malformed pending offsets from a replica")
     return rows

@@ -1,18 +1,18 @@
-"""Pull requests: codes 11 and 361, answered synchronously, from slices of the log.
+"""Pull requests, served synchronously from slices of the log.
 
-Any replica serves what is committed and dispatched there; only a ready leader says where a queue ends ("no message",
-"offset moved"). What cannot be answered yet is held (`broker.features.long_poll`), not waited for. Checks and results
-are RocketMQ's (docs/protocol.md, "Pulling"); what replicas that do not lead may say: docs/architecture.md, "One read".
+Any replica serves the messages that it has committed and dispatched, but only a ready leader reports where a queue ends
+("no message", "offset moved"). A pull that cannot be served yet is held in a table (`broker.features.long_poll`), not
+in a task. Validation and results follow RocketMQ (docs/protocol.md, "Pulling"). For what a follower may report, see
+docs/architecture.md, "One read".
 
-Two rules protect consumers: a replica that is not the ready leader never corrects an offset (code 21), since its own
-end may be before what was read elsewhere; and tag hashes are computed here from the expression, never taken from
+Two rules protect consumers. Only the ready leader corrects an offset (PULL_OFFSET_MOVED), since another replica's end
+may be before what the consumer has read elsewhere. And tag hashes are computed from the expression, never taken from
 clients.
 
-**Redirecting lagging consumers** (`Redirect`) to another replica, as RocketMQ does. With `slaveReadEnable` the leader
-sends a consumer that lacks more than `accessMessageInMemoryMaxRatio` percent of the memory to another replica (the
-consumer group's `whichBrokerWhenConsumeSlowly`), so that old messages are read from that one's disk; a replica that
-does not lead sends consumers back once they have caught up. Without a leader there is no replica to send them back to:
-the one that serves them keeps them, with or without the key.
+**Lagging consumers are redirected** (`Redirect`) to another replica, as in RocketMQ. With `slaveReadEnable`, the leader
+redirects a consumer whose lag exceeds `accessMessageInMemoryMaxRatio` percent of memory to the replica in its group's
+`whichBrokerWhenConsumeSlowly`, so that old messages are read from that replica's disk. A follower sends consumers back
+once they have caught up. While there is no leader, a replica keeps its consumers regardless of the setting.
 """
 
 from __future__ import annotations
@@ -56,21 +56,21 @@ __all__ = ["PullProcessor", "Redirect", "check_type", "parse_failed"]
 LEADER = 0
 
 HOLD_MAX_S = 30.0
-"""No pull is held longer, whatever the client asks: its own timeout is 30 s."""
+"""The longest that a pull is held, regardless of the request. A client's own timeout is 30 s."""
 LINE_S = 0.02
 IN_FLIGHT_S = 0.2
-"""How long a pull that does not wait may wait for a message that is being stored."""
+"""How long a pull without long polling may wait for a message that is being stored."""
 TRIMQ_COUNT_MAX = 1024
 TRIMQ_BYTES_MAX = 1 << 20
-"""For clients that said HELLO: one answer may be larger than RocketMQ's 32 messages, 256 KiB."""
+"""The response limits for clients that sent HELLO, above RocketMQ's 32 messages and 256 KiB."""
 APART_BYTES = 16 << 10
-"""An answer of this size is worth a system call of its own; smaller ones are copied, and those of a pass share one."""
+"""The response size that is worth its own system call. Smaller responses are copied, and a pass shares one call."""
 
-FORMER_MASTER = "this replica does not know yet whether what it alone holds still counts"
+FORMER_MASTER = "this replica cannot serve reads until it knows whether its unreplicated messages are still valid"
 
 
 class Redirect(Feature):
-    """One per replica."""
+    """Chooses the replica that a consumer should pull from next."""
 
     def __init__(self, replica: ReplicaContext, memory_bytes: int) -> None:
         super().__init__(replica)
@@ -78,16 +78,16 @@ class Redirect(Feature):
         self._share_bytes = memory_bytes * self._config.memory_ratio // 100
 
     def suggest(self, group: str, position: int) -> int:
-        """The broker id to ask next, for a consumer whose next message stands at a log position (0: an old one)."""
+        """Return the broker id to pull from next, given the log position of the next message (0 for an old one)."""
         if not self._enabled:
             return self.at_end()
         replicator = self._replicator
-        behind = replicator.visible() - position > self._share_bytes
+        lagging = replicator.visible() - position > self._share_bytes
         own, leader = replicator.node_id, replicator.leader.leader_id
         if not replicator.is_ready:
-            stays = behind or not leader
+            stays = lagging or not leader
             return replicator.replicas.broker_id(own, leader) if stays else LEADER
-        if not behind:
+        if not lagging:
             return LEADER
         info = self._state.groups.get(group)
         wanted = settings_of(info.settings).which_broker_when_consume_slowly if info is not None else 1
@@ -95,7 +95,7 @@ class Redirect(Feature):
         return wanted if any(replicator.replicas.broker_id(node, own) == wanted for node in others) else LEADER
 
     def at_end(self) -> int:
-        """The same for a consumer that lacks nothing: the leader, and this replica while there is none."""
+        """Return the broker id for a consumer without lag: the leader, or this replica while there is none."""
         replicator = self._replicator
         if replicator.is_ready or replicator.leader.leader_id:
             return LEADER
@@ -103,7 +103,7 @@ class Redirect(Feature):
 
 
 def check_type(config: BrokerConfig, expression_type: str) -> None:
-    """Raises `Refused` for a kind of filter that this broker does not evaluate."""
+    """Raise `Refused` for a filter type that this broker does not support."""
     if expression_type in ("", "TAG") or (expression_type == "SQL92" and config.property_filter):
         return
     advice = "set enablePropertyFilter=true, or use TAG" if expression_type == "SQL92" else "use TAG or SQL92"
@@ -114,17 +114,17 @@ def check_type(config: BrokerConfig, expression_type: str) -> None:
 
 
 def parse_failed(error: FilterError) -> Refused:
-    """The refusal of an expression."""
+    """Return the error for an invalid filter expression."""
     return Refused(ResponseCode.SUBSCRIPTION_PARSE_FAILED, f"parse the subscription failed: {error}")
 
 
 def _takes_large_responses(header: PullHeader, reply: ReplyTo) -> bool:
-    """True for trimq's client, and for a forwarded pull, which has its client's limits applied already."""
+    """Return True for trimq's client, and for a forwarded pull, to which its client's limits were already applied."""
     return client_of(reply) is not None or bool(header.origin)
 
 
 class PullProcessor(Feature):
-    """Serves pulls of one replica and owns what happens to those that are held."""
+    """Serves the pulls of one replica, including held ones."""
 
     def __init__(
         self,
@@ -143,7 +143,7 @@ class PullProcessor(Feature):
         self._remote = remote
         self._filters = FilterCache()
         self._lines: dict[ReplyTo, deque[tuple[HeldPull, bool]]] = {}
-        """Pulls of clients that are behind with reading."""
+        """The queued pulls of clients that have not read their earlier responses."""
         self._in_lines = 0
         self._some = trio.Event()
 
@@ -153,7 +153,7 @@ class PullProcessor(Feature):
         RequestCode.PULL_MESSAGE, RequestCode.LITE_PULL_MESSAGE, decoder=decode_pull, needs=Needs.NOTHING, right=CONSUME
     )
     def pull(self, request: TypedRequest[PullHeader], reply: ReplyTo) -> bytes | None:
-        """Answer, read from disk, or hold. Raises `Refused` for what cannot be pulled at all."""
+        """Serve a pull from memory or from disk, or hold it. Raises `Refused` for an invalid pull."""
         header = request.header
         topic = self.readable_topic(header)
         if not 0 <= header.queue_id < topic.read_count:
@@ -176,7 +176,10 @@ class PullProcessor(Feature):
         if not stale:
             self._commits.pulled(header, reply)
         elif not self._replicator.is_ready:
-            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"topic {header.topic} may be recreated: ask the leader")
+            raise Refused(
+                ResponseCode.SERVICE_NOT_AVAILABLE,
+                f"topic {header.topic} may have been recreated: pull from the leader",
+            )
         now = trio.current_time()
         is_trimq = _takes_large_responses(header, reply)
         count, size = self.limits(header, is_trimq=is_trimq)
@@ -202,16 +205,17 @@ class PullProcessor(Feature):
         return None
 
     def readable_topic(self, header: PullHeader) -> Topic:
-        """Raises `Refused` unless the topic exists, and the permissions let this consumer group read it."""
+        """Return the topic. Raises `Refused` unless it exists and its permissions let this consumer group read it."""
         self._check_group(header)
         name = header.topic.encode()
         topic = self._state.topics.get(name)
         if topic is None and self._replicator.admitting:
-            topic = self._admission.view.topic(name)  # on its way: its first message was acknowledged a moment ago
+            # not applied yet, though its first message may have been acknowledged
+            topic = self._admission.view.topic(name)
         if topic is None:
             raise Refused(
                 ResponseCode.TOPIC_NOT_EXIST,
-                f"topic {header.topic} does not exist here: create it or refresh the route",
+                f"topic {header.topic} does not exist on this broker: create it or refresh the route",
             )
         if not topic.perm & 4:
             raise Refused(ResponseCode.NO_PERMISSION, f"topic {header.topic} is not readable (perm {topic.perm})")
@@ -220,15 +224,15 @@ class PullProcessor(Feature):
     def _check_group(self, header: PullHeader) -> None:
         if not self._config.permission & 4:
             raise Refused(
-                ResponseCode.NO_PERMISSION, f"the broker {self._config.broker_name} is write only (brokerPermission)"
+                ResponseCode.NO_PERMISSION, f"broker {self._config.broker_name} is write-only (brokerPermission)"
             )
         group = self._state.groups.get(header.consumer_group)
         if group is None:
             if not self._admission.leader_term.config.creation.auto_create_group:
                 raise Refused(
                     ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-                    f"consumer group {header.consumer_group} does not exist here: create it"
-                    " (autoCreateSubscriptionGroup is off)",
+                    f"consumer group {header.consumer_group} does not exist on this broker: create it "
+                    "(autoCreateSubscriptionGroup is off)",
                 )
             return
         if not settings_of(group.settings).consume_enable:
@@ -237,7 +241,7 @@ class PullProcessor(Feature):
             )
 
     def _filter(self, header: PullHeader, reply: ReplyTo) -> Selection | tuple[str, str]:
-        """What the client wants; as words when that has to be compiled first."""
+        """Return the client's filter, or its expression and type if it must be compiled first."""
         if header.sys_flag & PullFlag.SUBSCRIPTION:
             return self._parse(header.subscription, header.expression_type)
         subscription = self._subscription(header, reply)
@@ -246,12 +250,12 @@ class PullProcessor(Feature):
         return subscription.filter
 
     def _subscription(self, header: PullHeader, reply: ReplyTo) -> DeclaredSubscription:
-        """What the client's heartbeat said."""
+        """Return the subscription from the client's heartbeat."""
         found = self._clients.consumer_group(header.consumer_group)
         if found is None:
             raise Refused(
                 ResponseCode.SUBSCRIPTION_NOT_EXIST,
-                f"consumer group {header.consumer_group} has no consumer here: send a heartbeat first",
+                f"consumer group {header.consumer_group} has no consumer on this broker: send a heartbeat first",
             )
         if found.broadcast and not self._may_broadcast(header.consumer_group):
             raise Refused(
@@ -273,7 +277,7 @@ class PullProcessor(Feature):
         return subscription
 
     def _spelled_out(self, header: PullHeader, reply: ReplyTo) -> PullHeader:
-        """The pull with its filter, limits and hold time, for a replica group that does not know its client."""
+        """Return the pull with an explicit filter, limits and hold time, for forwarding to another replica group."""
         if not header.sys_flag & PullFlag.SUBSCRIPTION:
             subscription = self._subscription(header, reply)
             header = replace(header, subscription=subscription.expression, expression_type=subscription.expression_type)
@@ -288,7 +292,7 @@ class PullProcessor(Feature):
         )
 
     def selection(self, header: PullHeader) -> Selection:
-        """The filter that a pull spells out. Raises `Refused`."""
+        """Return the filter that is given in a pull's header. Raises `Refused`."""
         wanted = self._parse(header.subscription, header.expression_type)
         try:
             return wanted if isinstance(wanted, TagFilter | SqlFilter) else self._filters.compile(*wanted)
@@ -304,7 +308,7 @@ class PullProcessor(Feature):
             raise parse_failed(error) from None
 
     def _compile_first(self, request: TypedRequest[PullHeader], reply: ReplyTo, expression: str, kind: str) -> None:
-        """For a new SQL92 condition: compile it in a turn of its own, then pull."""
+        """Compile a new SQL92 filter in a worker, then serve the pull."""
 
         async def work() -> None:
             try:
@@ -312,10 +316,10 @@ class PullProcessor(Feature):
                 self.pull(request, reply)
             except FilterError as error:
                 refuse(parse_failed(error))
-            except Refused as refusal:  # what was right a moment ago
+            except Refused as refusal:  # the pull has become invalid in the meantime
                 refuse(refusal)
             except QueueElsewhere:
-                refuse(Refused(ResponseCode.SYSTEM_BUSY, "the queue has just moved: pull again"))
+                refuse(Refused(ResponseCode.SYSTEM_BUSY, "the queue has just moved: retry the pull"))
 
         def refuse(why: Refused) -> None:
             reply.send(encode_response(request.opaque, request.serialize, why.code, why.ext, why.remark))
@@ -343,12 +347,12 @@ class PullProcessor(Feature):
     # --- any pull, new or held
 
     def resume(self, pull: HeldPull, may_hold: bool) -> None:
-        """`check` for a pull that has waited."""
+        """Run `check` for a pull that has been waiting."""
         if self._is_served(pull):
             self.check(pull, may_hold and trio.current_time() < pull.deadline)
 
     def _is_served(self, pull: HeldPull) -> bool:
-        """Look the queue up again. If it has moved or was deleted, tell the client to pull again."""
+        """Look up the queue again. If it has moved or was deleted, make the client retry and return False."""
         queue = self._queues.find(pull.key)
         if queue is None:
             self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, pull.offset, remark="the queue has changed")
@@ -357,7 +361,7 @@ class PullProcessor(Feature):
         return True
 
     def check(self, pull: HeldPull, may_hold: bool) -> None:
-        """Read what is there, and answer or hold."""
+        """Read the available messages, and respond or hold the pull."""
         if getattr(pull.reply, "queued", 0) > CROWDED_BYTES:
             self._wait_in_line(pull, may_hold)
             return
@@ -383,9 +387,14 @@ class PullProcessor(Feature):
             self._found(pull, found, may_hold)
 
     def _wait_in_line(self, pull: HeldPull, may_hold: bool) -> None:
-        """The client has not read its earlier answers: a thousand pulls of one pass must not become a gigabyte."""
+        """Queue a pull until its client reads earlier responses, so that a thousand pulls do not buffer a gigabyte."""
         if self._in_lines >= self._config.held_pulls_max:
-            self._respond(pull, ResponseCode.SYSTEM_BUSY, 0, remark="[OVERLOAD]read your answers, then pull again")
+            self._respond(
+                pull,
+                ResponseCode.SYSTEM_BUSY,
+                0,
+                remark="[OVERLOAD]earlier responses have not been read yet: read them, then retry the pull",
+            )
             return
         self._in_lines += 1
         self._lines.setdefault(pull.reply, deque()).append((pull, may_hold))
@@ -393,7 +402,7 @@ class PullProcessor(Feature):
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Look again at pulls whose clients have read on, until cancelled. The others cost one look each."""
+        """Resume queued pulls as their clients read earlier responses, until cancelled."""
         task_status.started()
         while True:
             if not self._lines:
@@ -401,9 +410,9 @@ class PullProcessor(Feature):
                 await self._some.wait()
             await trio.sleep(LINE_S)
             for reply in list(self._lines):
-                self._go_on(reply)
+                self._resume_queued(reply)
 
-    def _go_on(self, reply: ReplyTo) -> None:
+    def _resume_queued(self, reply: ReplyTo) -> None:
         line = self._lines[reply]
         while line and (reply.closed or getattr(reply, "queued", 0) <= CROWDED_BYTES):
             pull, may_hold = line.popleft()
@@ -421,11 +430,11 @@ class PullProcessor(Feature):
             try:
                 found = await pull.queue.fetch(pull, pull.filter, pull.scanned, count, size)
             except LookupError:
-                self._outside(pull, *pull.queue.bounds(), False)  # retention was faster
+                self._outside(pull, *pull.queue.bounds(), False)  # retention deleted the messages first
             except Refused as refusal:
                 self._respond(pull, refusal.code, pull.offset, remark=refusal.remark)
             except (OSError, StoreError) as error:
-                self._respond(pull, ResponseCode.SYSTEM_ERROR, 0, remark=f"the message cannot be read: {error}")
+                self._respond(pull, ResponseCode.SYSTEM_ERROR, 0, remark=f"cannot read the message: {error}")
             else:
                 if found.count or self._is_served(pull):
                     self._found(pull, found, may_hold and trio.current_time() < pull.deadline)
@@ -443,17 +452,17 @@ class PullProcessor(Feature):
             return
         low, end = pull.queue.bounds()
         if low <= pull.scanned < end:
-            # The scan limit of one look was reached, or messages came meanwhile. The client asks again at once from
-            # the new offset, so nobody's loop is held up by a long scan.
+            # The read reached its scan limit, or messages arrived meanwhile. The client retries immediately from the
+            # new offset, so a long scan does not block the event loop.
             self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, pull.scanned, remark="NO_MATCHED_MESSAGE")
             return
         self._outside(pull, low, end, may_hold)
 
     def _outside(self, pull: HeldPull, low: int, end: int, may_hold: bool) -> None:
-        """Nothing at this offset: decide by where it lies and by what this replica is."""
+        """Handle an offset without a message, depending on where it is and on this replica's role."""
         offset, moved = pull.scanned, pull.scanned != pull.offset
         ready = self._replicator.is_ready
-        # Acknowledged messages are readable a moment later: offsets up to the leader view's end are no mistake.
+        # Acknowledged messages become readable a moment later, so offsets up to the end in the leader's view are valid.
         if ready and not moved and offset < low:
             self._respond(pull, ResponseCode.PULL_OFFSET_MOVED, low, remark="OFFSET_MOVED")
             return
@@ -461,11 +470,13 @@ class PullProcessor(Feature):
             self._correct_offset(pull, may_hold)
             return
         if not ready and offset < low and not self._replicator.admitting:
-            # Our log may begin later than the leader's: let the client ask there.
-            self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, offset, remark="ask the leader (broker id 0)")
+            # This replica's log may start later than the leader's, so redirect the client there.
+            self._respond(
+                pull, ResponseCode.PULL_RETRY_IMMEDIATELY, offset, remark="pull from the leader (broker id 0)"
+            )
             return
         if not may_hold and ready and pull.deadline == 0 and pull.queue.pending_end() > offset:
-            # Something is on its way to this very offset, perhaps acknowledged already: that is worth a moment.
+            # A message for this offset is in flight and may already be acknowledged, so wait briefly for it.
             pull.deadline = trio.current_time() + IN_FLIGHT_S
             may_hold = True
         if may_hold:
@@ -480,9 +491,9 @@ class PullProcessor(Feature):
             self._respond(pull, ResponseCode.PULL_RETRY_IMMEDIATELY, offset, remark="NO_MATCHED_MESSAGE")
 
     def _correct_offset(self, pull: HeldPull, may_hold: bool, *, stale: bool = False) -> None:
-        """The offset is past the end, or `stale`: of a deleted topic. Only a leader that still leads corrects it.
+        """Correct an offset that is past the end, or `stale` (from a deleted topic), after confirming leadership.
 
-        One that was frozen or cut off knows nothing yet of its successor, nor of what that one has stored since.
+        A leader that was paused or partitioned may be unaware of its successor, and of the messages stored since.
         """
 
         async def work() -> None:
@@ -491,7 +502,7 @@ class PullProcessor(Feature):
             except NotLeading:
                 pull.uid = None
                 self._respond(
-                    pull, ResponseCode.PULL_RETRY_IMMEDIATELY, pull.offset, remark="ask the leader (broker id 0)"
+                    pull, ResponseCode.PULL_RETRY_IMMEDIATELY, pull.offset, remark="pull from the leader (broker id 0)"
                 )
                 return
             if not self._is_served(pull):
@@ -501,29 +512,32 @@ class PullProcessor(Feature):
                 target = self._restart_offset(pull) if restart else pull.queue.bounds()[1]
                 self._respond(pull, ResponseCode.PULL_OFFSET_MOVED, target, remark="OFFSET_MOVED")
             elif stale:
-                self._respond(pull, ResponseCode.SERVICE_NOT_AVAILABLE, pull.offset, remark="ask the leader")
+                self._respond(pull, ResponseCode.SERVICE_NOT_AVAILABLE, pull.offset, remark="pull from the leader")
             else:
                 self.check(pull, may_hold and trio.current_time() < pull.deadline)
 
         if not self._disk.offer(work, 0):
-            busy = "[OVERLOAD]too many pulls beyond the end of a queue: try again in a second"
+            busy = "[OVERLOAD]too many pulls past the end of a queue: try again in a second"
             self._respond(pull, ResponseCode.SYSTEM_BUSY, 0, remark=busy)
 
     def _may_have_read_predecessor(self, pull: HeldPull) -> bool:
-        """RocketMQ's broadcast consumers know no queue identity, and have no offset here that could be reset."""
+        """Return whether a RocketMQ broadcast consumer may have read a deleted topic of the same name.
+
+        Such a consumer sends no queue identity, and has no offset on the broker that could be reset.
+        """
         group = self._clients.consumer_group(pull.group)
         broadcast = pull.uid is None and group is not None and group.broadcast
         return broadcast and pull.topic.encode() in self._state.topics.deleted
 
     def _restart_offset(self, pull: HeldPull) -> int:
-        """Where a consumer of a deleted topic goes on in its successor: at its group's offset, else at the start."""
+        """Return where a consumer of a deleted topic continues in the new one: at its group's offset, or the start."""
         group = self._admission.view.group(pull.group)
         committed = None if group is None else self._admission.committed(group.gid, pull.key)
         return max(committed or 0, pull.queue.bounds()[0])
 
     def _hold(self, pull: HeldPull) -> bool:
         if getattr(pull.reply, "closed", False):
-            return True  # the client does not wait for the answer any more
+            return True  # the client is no longer waiting for the response
         if not self._holds.add(pull):
             return False
         self._counters.pulls_held += 1

@@ -1,8 +1,9 @@
-"""Poison messages: a stored message that a background task cannot process must not hold up the others.
+"""Poison messages: a stored message that a background task cannot process must not block the others.
 
-Such a message becomes a dead letter, with the reason in its properties, in the same entry as the task's progress. So
-it is neither lost nor processed twice, and operators list, edit and redrive it like any other dead letter. A message
-that is owed to one consumer group goes to that group's dead letters, any other to those of `QUARANTINE_GROUP`.
+Such a message becomes a dead letter, with the reason in its properties, in the same entry as the task's progress. It is
+therefore neither lost nor processed twice, and operators can list, edit and redrive it like any other dead letter. A
+message that belongs to one consumer group goes to that group's dead letters, and any other to those of
+`QUARANTINE_GROUP`.
 """
 
 from __future__ import annotations
@@ -30,13 +31,13 @@ REASON_MAX: Final = 300
 
 
 class PendingCopy(NamedTuple):
-    """One stored message that a task stores again."""
+    """A stored message that a task is about to copy."""
 
     record: Record
     convert: Callable[[Record], PutMessage | None]
     """Returns the new message, or None if there is nothing to store."""
     group: str = names.QUARANTINE_GROUP
-    """Gets the dead letter if that fails."""
+    """The consumer group that gets the dead letter if copying fails."""
 
 
 class _Poison(NamedTuple):
@@ -51,15 +52,15 @@ class Copier(Feature):
         super().__init__(replica)
         self._task = task
         self.batch_bytes = min(BATCH_BYTES, self._config.segment_bytes // 4)
-        """Records to read for one entry, in bytes."""
+        """The number of bytes of records to read for one entry."""
 
     def put(
         self, copies: Sequence[PendingCopy], ops: Sequence[Op], settled: Callable[[WriteOutcome], None] | None = None
     ) -> list[PutMessage]:
         """Convert the records and append the results with `ops`, in one entry.
 
-        Returns the converted messages, without those that were quarantined. Raises `Busy` or `NotLeader` before
-        anything is stored, and `Refused` if the log takes neither the messages nor their dead letters.
+        Return the converted messages, except those that were quarantined. Raises `Overloaded` or `NotLeading` before
+        anything is stored, and `Refused` if the log rejects both the messages and their dead letters.
         """
         messages: list[PutMessage] = []
         converted: list[PendingCopy] = []
@@ -68,7 +69,9 @@ class Copier(Feature):
             try:
                 message = copy.convert(copy.record)
                 if message is not None and len(message.properties) > properties.MAX_BYTES:
-                    raise illegal(f"properties of {len(message.properties)} bytes are over {properties.MAX_BYTES}")
+                    raise illegal(
+                        f"properties of {len(message.properties)} bytes exceed the limit of {properties.MAX_BYTES}"
+                    )
             except ReplicatorError:
                 raise
             except Exception as error:
@@ -80,13 +83,13 @@ class Copier(Feature):
         try:
             self._append(messages, poison, ops, settled)
         except Refused as error:
-            # The log does not say which message it refuses, and would refuse this batch at every retry.
+            # The error does not identify the rejected message, and every retry of this batch would fail again.
             self._append([], [*poison, *(_Poison(copy, error) for copy in converted)], ops, settled)
             return []
         return messages
 
     def quarantine(self, record: Record, error: Exception, ops: Sequence[Op]) -> None:
-        """Quarantine one message, in one entry with `ops`. Raises as `put` does."""
+        """Quarantine one message, in one entry with `ops`. Raises the same errors as `put`."""
         self._append([], [_Poison(PendingCopy(record, lambda _: None), error)], ops, None)
 
     def _append(
@@ -110,7 +113,7 @@ class Copier(Feature):
             log_quarantined(copy.record, copy.group, topic, cause.reason)
 
     def _missing_topics(self, messages: Sequence[PutMessage]) -> list[Op]:
-        """The ops that create the retry and dead-letter topics of these messages."""
+        """Return the ops that create the missing retry and dead-letter topics of these messages."""
         view = self._admission.view
         missing = sorted(topic.decode() for topic in {each.topic for each in messages} if view.topic(topic) is None)
         highest = view.tables.topics.highest
@@ -122,15 +125,15 @@ class Copier(Feature):
 
 
 def log_quarantined(record: Record, group: str, topic: bytes, reason: str) -> None:
-    """Log the cause, for which the dead letter itself may have no room."""
+    """Log the cause, which may not fit into the dead letter's properties."""
     log.error(
-        "a message cannot be processed and is now a dead letter",
+        "dead-lettered a message that cannot be processed",
         extra={"group": group, "topic": topic.decode(errors="replace"), "position": record.position, "error": reason},
     )
 
 
 def _destination(copy: PendingCopy) -> bytes:
-    """The topic to which a redrive sends the message."""
+    """Return the topic to which a redrive sends the message."""
     if names.is_reserved(copy.record.topic.decode()):
         return properties.get(copy.record.properties, b"REAL_TOPIC") or copy.record.topic
     return origin_topic(copy.record, copy.group)

@@ -1,9 +1,9 @@
-"""Message queries: by key or tag (12) and by position in the log (33). Any replica answers from what it has dispatched.
+"""Message queries by key, tag or log position. Any replica serves them from what it has dispatched.
 
-A message is stored at the same position on every replica, so an answer names today's leader as its store host and
-not the one that stored it: RocketMQ's tools send what they ask next of a message to that address, and look for it
-among the masters (`queryMsgByUniqueKey` would say after any failover that nobody has consumed it). So the address in an
-offset id is that of any replica: the answer to 33 says which ones mean this message.
+A message has the same position on every replica, so a response gives the current leader as its store host, not the
+replica that stored it. RocketMQ's tools send follow-up requests about a message to that address, and look for it among
+the masters (after a failover, `queryMsgByUniqueKey` would otherwise report the message as unconsumed). The address in
+an offset id may therefore be that of any replica, and the response to VIEW_MESSAGE_BY_ID lists the valid ones.
 """
 
 from __future__ import annotations
@@ -44,15 +44,15 @@ NO_LIMIT = 1 << 62
 UNIQUE_MAX = 32
 RESULTS_MAX = 64
 CANDIDATES_MAX = 512
-"""Positions looked at for one query: the index answers by hash, so some may be other keys."""
+"""The maximum number of positions examined for one query. The index is hashed, so some may belong to other keys."""
 BODY_MAX_BYTES = 8 << 20
 VIEW_MAX = 256
 VIEW_BYTES = 1 << 20
-"""Further messages in the response to code 33, and the size at which it ends."""
+"""Limits on the additional messages in a VIEW_MESSAGE_BY_ID response, and on its total size."""
 
 
 class QueryProcessor(Feature):
-    """Looks messages up in one replica."""
+    """Serves the message queries of one replica."""
 
     def __init__(self, replica: ReplicaContext) -> None:
         super().__init__(replica)
@@ -63,14 +63,14 @@ class QueryProcessor(Feature):
 
     @route(RequestCode.VIEW_MESSAGE_BY_ID, pool="query", needs=Needs.NOTHING, right=LOGIN)
     async def view(self, request: Request) -> bytes:
-        """Code 33: the stored message at a position."""
+        """Return the stored message at a log position."""
         self._check()
         header = ViewMessageHeader.from_ext(request.ext)
         found = await self._record(header.offset)
         if found is None:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"can not find message by the offset, {header.offset}: it expired, or belongs to another group",
+                f"can not find message by the offset, {header.offset}: it expired or belongs to another replica group",
             )
         self._access.require(request, SUB, found[1].topic.decode())
         self._show(*found)
@@ -79,10 +79,12 @@ class QueryProcessor(Feature):
         return request.success(ext, body=b"".join([found[0], *await self._following(request, header, len(found[0]))]))
 
     async def _following(self, request: Request, header: ViewMessageHeader, size: int) -> list[bytes]:
-        """The messages that `more` names, up to the first that fails: a request for that one gets the reason."""
+        """Return the messages listed in `more`, stopping at the first failure. Requesting that one gives the reason."""
         texts = header.more.split(",") if header.more else []
         if len(texts) > VIEW_MAX or not all(text.isascii() and text.isdigit() and len(text) < 19 for text in texts):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"more: expected up to {VIEW_MAX} positions with commas")
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"more must be a comma-separated list of at most {VIEW_MAX} positions"
+            )
         records: list[bytes] = []
         with suppress(Refused):
             for text in texts:
@@ -96,22 +98,24 @@ class QueryProcessor(Feature):
         return records
 
     def _show(self, raw: bytes, record: Record) -> None:
-        """Raises `Refused` for a message that an extension keeps from readers without a group."""
+        """Raise `Refused` if an extension hides the message from readers without a consumer group."""
         if self._screen is not None:
             self._screen(Found(0, 1, [raw]), record.topic.decode(), "")
 
     def _replicas(self) -> set[str]:
-        """Where clients reach the replicas of this group, those that are down included."""
+        """Return the client addresses of this group's replicas, including those that are down."""
         members = self._replicator.replicas
         return {address for _, address in (*members.voters, *members.learners) if address}
 
     @route(RequestCode.QUERY_MESSAGE, pool="query", needs=Needs.NOTHING, right=READ)
     async def query(self, request: Request) -> bytes:
-        """Code 12: messages with a key, unique id or tag, newest first; with `lastKey`, those after that message."""
+        """Find messages by key, unique id or tag, newest first. With `lastKey`, continue after that message."""
         self._check()
         header = QueryMessageHeader.from_ext(request.ext)
         if header.index_type not in ("", BY_KEY, BY_UNIQUE_ID, BY_TAG):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"indexType {header.index_type[:20]!r}: use K, U or T")
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"indexType must be K, U or T, got {header.index_type[:20]!r}"
+            )
         if header.unique_key:
             header = structs.replace(header, index_type=BY_UNIQUE_ID, max_num=UNIQUE_MAX)
         topic = self._state.topics.get(header.topic.encode())
@@ -120,7 +124,7 @@ class QueryProcessor(Feature):
         except ScanTooLong:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"a search by tag examines at most {SCAN_MAX:,} messages: give a shorter time range",
+                f"a search by tag examines at most {SCAN_MAX:,} messages: use a shorter time range",
             ) from None
         if not found:
             raise Refused(ResponseCode.QUERY_NOT_FOUND, "can not find message, maybe time range not correct")
@@ -155,7 +159,7 @@ class QueryProcessor(Feature):
         return found
 
     def _candidates(self, topic: Topic, header: QueryMessageHeader) -> Callable[[int, int], Awaitable[list[int]]]:
-        """A function that returns up to a number of positions below a given one, whose messages may match."""
+        """Return a function of `(before, limit)` that lists the positions of messages that may match."""
         times = header.begin_timestamp, header.end_timestamp
         if header.index_type == BY_TAG:
             keys = [key_of(topic.tid, queue) for queue in range(max(topic.read_queues, topic.write_queues))]
@@ -163,15 +167,17 @@ class QueryProcessor(Feature):
         return lambda before, limit: self._store.query_key(topic.tid, header.key.encode(), *times, limit, before)
 
     async def _page_start(self, topic: Topic, header: QueryMessageHeader) -> tuple[int, int]:
-        """The position and the store time up to which this page is searched. Raises `Refused`.
+        """Return the position and store time up to which this page is searched. Raises `Refused`.
 
-        Of a message that has expired or belongs to another replica group, only the hour is known.
+        If the last message has expired or belongs to another replica group, only its hour is known.
         """
         if not header.last_key:
             return NO_LIMIT, NO_LIMIT
         parsed = _LAST_KEY.fullmatch(header.last_key)
         if parsed is None:
-            raise Refused(ResponseCode.INVALID_PARAMETER, "lastKey: expected HOUR@TOPIC@TYPE@KEY@UNIQUE_ID@POSITION")
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, "lastKey must have the form HOUR@TOPIC@TYPE@KEY@UNIQUE_ID@POSITION"
+            )
         position, hour_end_ms = int(parsed["position"]), int(parsed["hour"]) + HOUR_MS - 1
         last = await self._record(position)
         unique = last and properties.get(last[1].properties, b"UNIQ_KEY")
@@ -180,14 +186,14 @@ class QueryProcessor(Feature):
         return position, last[1].store_ms if topic.in_time_order else NO_LIMIT
 
     async def _record(self, position: int) -> tuple[bytes, Record] | None:
-        """The committed record at a position, or None when there is none (any more)."""
+        """Return the committed record at a position, or None if there is none or it was deleted."""
         if not 0 <= position < self._replicator.visible():
             return None
         try:
             raw = bytes(await self._store.read_record(position))
             record = unpack_record(raw)
         except TierError as error:
-            raise Refused(ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}") from None
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"cannot read the message: {error}") from None
         except (RecordError, StoreError, OSError):
             return None
         if self._state.topics.is_orphan(record):
@@ -201,7 +207,7 @@ class QueryProcessor(Feature):
         return (raw if host is None else with_store_host(raw, host)), record
 
     def _leader_host(self) -> bytes | None:
-        """Where tools reach this group's leader; None when nobody is known, or only by a host name."""
+        """Return the leader's address as a store host, or None if there is no leader or it has only a host name."""
         try:
             return host_bytes(self._replicator.leader.addr)
         except BadRequest:
@@ -209,7 +215,7 @@ class QueryProcessor(Feature):
 
 
 def _carries(record: Record, header: QueryMessageHeader) -> bool:
-    """Compare the real key: the index may confuse two, never our answer."""
+    """Return whether a record really matches the query, since the index may have hash collisions."""
     if record.topic != header.topic.encode():
         return False
     if not header.begin_timestamp <= record.store_ms <= header.end_timestamp:

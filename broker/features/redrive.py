@@ -1,7 +1,8 @@
-"""Remembers which dead letters were redriven out of order (9080).
+"""Records which dead letters were redriven out of order.
 
-A redrive of all letters keeps its progress as a consumer offset. Letters that were chosen one by one may lie past that
-offset: they are listed here, in one row per consumer group and queue, until the offset or retention passes them.
+A redrive of all dead letters stores its progress as a consumer offset. Dead letters that were redriven individually may
+be past that offset. They are listed here, in one row per consumer group and queue, until the offset or retention passes
+them.
 """
 
 from __future__ import annotations
@@ -21,15 +22,15 @@ from trimq.wire.headers.offset import QueryOffsetHeader
 __all__ = ["MARKS_MAX", "RedriveMarks"]
 
 MARKS_MAX: Final = 10_000
-"""Of one queue."""
+"""The maximum number of marks in one queue."""
 
 
 class RedriveMarks(Feature):
-    """Register it for a ready leader."""
+    """Stores and returns redrive marks. Requires a ready leader."""
 
     @route(RequestCode.MARK_REDRIVEN, pool="client", right=REDRIVE_MARKS)
     async def mark(self, request: Request) -> bytes:
-        """Add the offsets in the body, if any, and respond with all. Raises `Refused`."""
+        """Mark the offsets in the body, if any, and return all marked offsets. Raises `Refused`."""
         header = QueryOffsetHeader.from_ext(request.ext)
         added = decode_body(request.command.body or b"[]", list[I64])
         view = self._admission.view
@@ -37,21 +38,23 @@ class RedriveMarks(Feature):
         if topic is None or not topic.name.startswith(DLQ_PREFIX) or not 0 <= header.queue_id < topic.read_queues:
             raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"{header.topic} has no dead-letter queue {header.queue_id}")
         if not added and view.group(header.consumer_group) is None:
-            return request.success(body=encode_body([]))  # a read creates no group
+            return request.success(body=encode_body([]))  # a read must not create the group
         queue, gid = (
             self._queues.resolve(topic, header.queue_id),
             self._admission.ensure_group(header.consumer_group).gid,
         )
         first, end = queue.bounds()
         if not all(0 <= offset < end for offset in added):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"{topic.name} has offsets below {end} only")
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"offset is out of range: {topic.name} has only offsets below {end}"
+            )
         floor = max(first, view.offset(gid, queue.key) or 0)
         known = redrive_marks.get(view.tables, gid, queue.key)
         marks = sorted(offset for offset in {*known, *added} if offset >= floor)
         if len(marks) > MARKS_MAX:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"at most {MARKS_MAX} dead letters can be marked as redriven one by one: redrive all",
+                f"at most {MARKS_MAX} dead letters can be redriven individually: redrive all of them instead",
             )
         if added:
             await self._admission.apply([redrive_marks.op(gid, queue.key, marks)])

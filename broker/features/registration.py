@@ -1,18 +1,19 @@
-"""Registration with the name servers: at once when it matters, else every 30 s. And the topics that every group has.
+"""Registration with the name servers, and the system topics that every replica group has.
 
-The ready leader registers under id 0 with its whole topic table, any other replica under its rank among the members
-plus one and without topics, one that was removed from its group not at all. At once: on becoming ready, on leaving
-leadership, on topic changes (within 50 ms), when a name server comes back. Each name server has one connection and one
-task that always sends the newest state; what happens while a registration is on its way is in the next one.
+The ready leader registers under id 0 with its whole topic table. Any other replica registers without topics, under its
+rank among the members plus one, and a replica that was removed from its group does not register. Registration repeats
+every 30 s, and is immediate when a replica becomes ready or loses leadership, when topics change (within 50 ms), and
+when a name server comes back. Each name server has one connection and one task that always sends the latest state, so
+changes made while a registration is in flight go into the next one.
 
-A name server that has the table gets topics that change one by one (217, RocketMQ 5 and trimq), so that a new topic
-costs the same beside ten thousand others, and is asked every 30 s whether it is up to date (322). One that refuses or
-lacks something gets the whole table. `DataVersion.stateVersion` is the term: name servers refuse id 0 from an older
-term, so a revived old leader cannot take the route back.
+A name server that already has the table gets changed topics individually (REGISTER_TOPIC_IN_NAMESRV, in RocketMQ 5 and
+trimq), so the cost of a new topic does not depend on the number of others. Its version is checked every 30 s
+(QUERY_DATA_VERSION). If it rejects an update or is out of date, it gets the whole table. `DataVersion.stateVersion` is
+the term. Name servers reject id 0 from an older term, so a deposed leader cannot take the route back.
 
-**System topics and consumer groups** (`create_system_topics`) are created by the first ready leader that misses one.
-They are RocketMQ's, without `BenchmarkTest` and its 1,024 queues: it is a topic like any other and created when a
-client sends to it.
+**System topics and consumer groups** (`create_system_topics`) are created by the first ready leader that finds one
+missing. They are the same as RocketMQ's, except for `BenchmarkTest` with its 1,024 queues, which here is an ordinary
+topic that is created when a client sends to it.
 """
 
 from __future__ import annotations
@@ -82,29 +83,29 @@ TOOLS = (
     "CID_ONSAPI_OWNER",
     "TRIMQ_PULL",
 )
-"""Consumer groups under which RocketMQ's tools and ours read. They are made where no group is made by its first use."""
+"""The consumer groups that RocketMQ's and trimq's tools read with. They are created if auto-creation is off."""
 _TEMPLATE_PERM = 7
-"""Read, write, and inherited by topics that are created from it."""
+"""Read, write, and inherit (for the topics that are created from the template)."""
 
 CatalogState = Literal["new", "complete"] | int
-"""A number: copying is incomplete, and the replica group has served since this log time."""
+"""A number means that copying is incomplete, and is the log time since which the replica group has been serving."""
 _CATALOG_ROW = "catalog", "state"
 
 CALL_S = 3.0
 COALESCE_S = 0.02
-"""Topic changes within this time go in one registration (the promise is 50 ms)."""
+"""Topic changes within this time share one registration. The documented limit is 50 ms."""
 RETRY_S = 1.0
 PUBLISH_TIMEOUT_S = 1.0
-"""Longest wait of a topic creation for the name servers."""
+"""The longest that a topic creation waits for the name servers."""
 UNREGISTER_TIMEOUT_S = 1.0
 SINGLY_MAX = 64
-"""More topics that changed at once go in one whole table."""
+"""If more topics than this change at once, the whole table is sent."""
 PERM_INHERIT = 1
-"""A topic's bit that `brokerPermission` has no say in."""
+"""The permission bit that `brokerPermission` does not mask."""
 
 
 def _wanted(config: BrokerConfig, rules: CreationRules) -> Iterator[tuple[str, int, int]]:
-    """(name, queues, perm) of the topics that this configuration asks for."""
+    """Yield the (name, queues, perm) of the system topics that this configuration requires."""
     if rules.auto_create_topic:
         yield TEMPLATE_TOPIC.decode(), rules.default_queues, _TEMPLATE_PERM
     yield DELAY_TOPIC, max(18, len(config.delay_levels_ms)), 6
@@ -130,7 +131,7 @@ class SystemTopics(Feature):
 
 
 async def create_system_topics(config: BrokerConfig, admission: Admission) -> None:
-    """Create what is missing; return when it is applied. Raises NotLeader when leadership ends meanwhile."""
+    """Create the missing system topics and wait until they are applied. Raises `NotLeading` if leadership is lost."""
     topics = admission.view.tables.topics
     ops = mark_old_topics(admission.view.tables)
     highest = topics.highest
@@ -155,7 +156,7 @@ async def create_system_topics(config: BrokerConfig, admission: Admission) -> No
 
 
 def catalog_state(state: GroupState) -> CatalogState:
-    """How far a replica group has copied its cluster's catalog. One without system topics has not begun."""
+    """Return how far a replica group has copied its cluster's catalog. One without system topics has not started."""
     row = state.progress.get(*_CATALOG_ROW)
     if row is None:
         return "new" if state.topics.get(DELAY_TOPIC.encode()) is None else "complete"
@@ -167,28 +168,28 @@ def catalog_state_op(value: CatalogState) -> Op:
 
 
 def resized_template(admission: Admission, queues: int) -> list[Op]:
-    """The op that gives the template of automatic creation as many queues, where there is a template."""
+    """Return the op that sets the queue count of the auto-creation template, if the template exists."""
     known = admission.view.tables.topics.get(TEMPLATE_TOPIC)
     return [] if known is None else [replace(known.op, read_queues=queues, write_queues=queues)]
 
 
 @dataclass(slots=True)
 class _Server:
-    """What one name server knows."""
+    """The state of the registration with one name server."""
 
     published: int = 0
-    """Up to here it was told what there was to tell."""
+    """The value of `Registration._wanted` that the name server has received."""
     reached: bool = True
     table: int = 0
-    """The whole table that it has; 0: none."""
+    """The version of the whole table that the name server has, or 0 for none."""
     topics: int = 0
-    """Up to here it has the changes of topics."""
+    """The number of topic changes that the name server has received."""
     singly: bool = True
-    """It takes single topics, as far as is known."""
+    """Whether the name server accepts individual topics. Assumed until it rejects one."""
     losses: int = 0
-    """Connections that ended."""
+    """The number of connections to the name server that have closed."""
     alive: float = 0.0
-    """When we last gave it a sign of life. A single topic is none."""
+    """When the name server last received a keepalive. Registering a single topic does not count as one."""
 
 
 class Registration(Component):
@@ -211,18 +212,18 @@ class Registration(Component):
         self._address = address
         self._ha_address = ha_address
         self._look_up = look_up
-        """Asks an address page for the name servers."""
+        """Fetches the name servers' addresses from an address page."""
         self._following: dict[str, trio.CancelScope] = {}
         self._wanted = 1
-        """Counts what there is to tell."""
+        """The number of changes to publish so far."""
         self._roles = 0
-        """Counts role changes, which are told without the pause that gathers topic changes."""
+        """The number of role changes, which are published without the pause that coalesces topic changes."""
         self._tables = 1
-        """Counts what only a whole table tells: changes of role and of settings."""
+        """The number of changes that require sending the whole table, such as changes of role and of settings."""
         self._stamp = 0
-        """When there was something to tell last, in log time: name servers compare it."""
+        """The log time of the last change to publish, which name servers compare."""
         self._permits = config
-        """The configuration in force when the last whole table was made."""
+        """The effective configuration when the last whole table was built."""
         self._servers = {address: _Server() for address in config.namesrv}
         self._changed = trio.Event()
         self._progress = trio.Event()
@@ -230,17 +231,17 @@ class Registration(Component):
         self.on_cluster_accounts: list[Callable[[], None]] = []
         """Called when a name server reports that a replica of this cluster has accounts."""
         self.may_lead: Callable[[], Awaitable[bool]] | None = None
-        """While it returns False, the leader is not registered; `retry` asks again."""
+        """The leader does not register while this returns False. Call `retry` to check it again."""
         state.on_accounts.append(self._accounts_changed)
         state.on_topics.append(self._topics_changed)
         state.on_settings.append(self._settings_changed)
         client.on_channel_closed(self._lost)
 
-    # --- what there is to tell
+    # --- changes to publish
 
     @on_role_change
     def role_changed(self, event: RoleEvent) -> None:
-        """Call it with every role event; the first one counts too."""
+        """Publish a role change. Call this for every role event, including the first."""
         self._roles += 1
         self._tables += 1
         self._publish()
@@ -267,7 +268,7 @@ class Registration(Component):
         return response
 
     def _lost(self, address: str, reason: str) -> None:
-        # The name server forgot us with the connection, whether it restarted or only closed it.
+        # A name server drops the registration with the connection, whether it restarted or only closed it.
         server = self._servers.get(address)
         if server is not None:
             server.published = server.table = 0
@@ -281,7 +282,7 @@ class Registration(Component):
         self._wake()
 
     def retry(self) -> None:
-        """Register without the pause after a failure."""
+        """Register now, skipping the pause after a failure."""
         self._wake()
 
     def _wake(self) -> None:
@@ -290,24 +291,24 @@ class Registration(Component):
 
     @property
     def broker_id(self) -> int:
-        """The id this replica registers under at the moment."""
+        """The id under which this replica currently registers."""
         if self._replicator.is_ready:
             return 0
         replicator = self._replicator
         return replicator.replicas.broker_id(replicator.node_id, replicator.leader.leader_id)
 
     async def published(self) -> None:
-        """Return when every name server that answers has what is known now, at the latest after a second."""
+        """Wait until every reachable name server has the current state, for at most a second."""
         wanted = self._wanted
         with trio.move_on_after(PUBLISH_TIMEOUT_S):
             while any(server.reached and server.published < wanted for server in self._servers.values()):
                 await self._progress.wait()
 
-    # --- telling
+    # --- publishing
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Keep all name servers informed until cancelled."""
+        """Keep all name servers up to date until cancelled."""
         async with trio.open_nursery() as nursery:
             self._set_servers(nursery, self._config.namesrv)
             if self._look_up is not None:
@@ -315,16 +316,18 @@ class Registration(Component):
             task_status.started()
 
     async def _keep_resolving(self, nursery: trio.Nursery, look_up: Callable[[], Awaitable[Sequence[str]]]) -> None:
-        """Follow what the address page says; while it does not answer, what it said last."""
+        """Poll the address page for name servers, keeping the last list while the page is unreachable."""
         declared: tuple[str, ...] = ()
         while True:
             try:
                 addresses = tuple(sorted(await look_up()))
             except TrimqError as error:
-                log.warning("address page not read", extra={"broker": self._config.broker_name, "error": str(error)})
+                log.warning(
+                    "cannot read the address page", extra={"broker": self._config.broker_name, "error": str(error)}
+                )
             else:
                 if addresses != declared:
-                    log.info("name servers of the address page", extra={"addresses": ";".join(addresses)})
+                    log.info("using name servers from the address page", extra={"addresses": ";".join(addresses)})
                     declared = addresses
                     self._set_servers(nursery, addresses)
             await trio.sleep(REFRESH_S if declared else RETRY_S)
@@ -333,7 +336,7 @@ class Registration(Component):
         for address in [each for each in self._following if each not in addresses]:
             self._following.pop(address).cancel()
             self._servers.pop(address, None)
-            self._client.close_channel(address, "no name server any more")
+            self._client.close_channel(address, "no longer a name server")
         for address in addresses:
             if address not in self._following:
                 server = self._servers.setdefault(address, _Server())
@@ -360,7 +363,7 @@ class Registration(Component):
     def _note(self, address: str, server: _Server, reported: int, *, reached: bool) -> None:
         if reached != server.reached:
             log.info(
-                "name server answers again" if reached else "name server does not answer, trying on",
+                "name server is reachable again" if reached else "cannot register with the name server, retrying",
                 extra={"namesrv": address, "broker": self._config.broker_name},
             )
         server.reached, server.published = reached, reported
@@ -368,7 +371,7 @@ class Registration(Component):
         event.set()
 
     async def _register(self, address: str, server: _Server) -> bool:
-        """One registration. True when the name server has it (or knows of a newer leader, which is as good)."""
+        """Register once. Return True if the name server responded, even to report a newer leader."""
         if self._replicator.node_id not in self._replicator.replicas:
             with trio.move_on_after(CALL_S):
                 await self._unregister(address)  # removed from the group, or not added yet
@@ -383,12 +386,13 @@ class Registration(Component):
                 server.alive = trio.current_time()
                 if response.code != ResponseCode.SUCCESS:
                     log.info(
-                        "name server refused the registration",
+                        "name server rejected the registration",
                         extra={"namesrv": address, "broker": self._config.broker_name, "remark": response.remark},
                     )
                     table = 0
                 elif self.broker_id == 0 and not self._permits.auto_create_topic:
-                    # Apache's name servers keep what is missing from a table.
+                    # Apache's name servers keep topics that are missing from a table, so remove the template
+                    # explicitly.
                     version = data_version(self._state, self._replicator, self._stamp)
                     with trio.fail_after(CALL_S):
                         await self._client.invoke(address, self._one_topic(DEFAULT_TOPIC, version))
@@ -400,12 +404,12 @@ class Registration(Component):
         return True
 
     async def _update(self, address: str, server: _Server) -> bool:
-        """Bring a name server up to date that had the whole table. False: it needs it again."""
+        """Update a name server incrementally. Return False if it needs the whole table again."""
         changed = self._state.topics.changed_since(server.topics)
         if self.broker_id != 0 or changed is None or len(changed) > SINGLY_MAX or not server.singly:
             return False
         if any_mapped(self._state, changed):
-            return False  # only a whole table has room for mappings
+            return False  # only a whole table can carry mappings
         version = data_version(self._state, self._replicator, self._stamp)
         for name in sorted(changed):
             with trio.fail_after(CALL_S):
@@ -430,7 +434,7 @@ class Registration(Component):
         return True
 
     def _one_topic(self, name: str, version: DataVersion) -> Command:
-        """One topic as it is now; without queues when it is gone."""
+        """Build the request that registers one topic. A deleted topic is registered without queues."""
         info = self._state.topics.get(name.encode())
         shown = None if info is None else self._shown(info)
         queues = QueueData(
@@ -475,14 +479,17 @@ class Registration(Component):
         return Command(code=RequestCode.REGISTER_BROKER, ext=ext, body=body)
 
     def _topics(self) -> Iterator[Topic]:
-        """All of them, and the template even before it is in the log: the first leader creates topics without it."""
+        """Yield all topics, and the template even before it is in the log.
+
+        The first leader can auto-create topics before the template is stored.
+        """
         yield from self._state.topics.all()
         if self._state.topics.get(TEMPLATE_TOPIC) is None:
             queues = self._permits.default_topic_queues
             yield topic_of(TopicPut(0, DEFAULT_TOPIC, queues, queues, _TEMPLATE_PERM))
 
     def _shown(self, info: Topic) -> TopicConfig | None:
-        """What clients may do with a topic here. None: the template, while topics are not created from it."""
+        """Return a topic as it is advertised to clients, or None for the template while auto-creation is off."""
         if info.name == DEFAULT_TOPIC and not self._permits.auto_create_topic:
             return None
         perm = info.perm & (self._permits.permission | PERM_INHERIT)
@@ -490,21 +497,21 @@ class Registration(Component):
 
     @property
     def name_servers(self) -> Sequence[str]:
-        """Configured, or named by the address page; none until that was read."""
+        """The name servers from the configuration, or from the address page once it has been read."""
         return tuple(self._servers)
 
     async def request(self, command: Command, *, timeout_s: float = CALL_S / 2) -> Command | None:
-        """The answer of the first name server that gives one; None when none does."""
+        """Send a request to the name servers in turn. Return the first response, or None if none responds."""
         for address in sorted(self._servers, key=lambda each: not self._servers[each].reached):
             try:
                 with trio.fail_after(timeout_s):
                     return await self._client.invoke(address, command)
             except (TrimqError, trio.TooSlowError) as error:
-                log.debug("name server does not answer", extra={"namesrv": address, "error": str(error)})
+                log.debug("name server does not respond", extra={"namesrv": address, "error": str(error)})
         return None
 
     async def unregister(self) -> None:
-        """Unregister everywhere, for at most a second: the replica is about to stop."""
+        """Unregister from all name servers before the replica stops, waiting at most a second."""
         with trio.move_on_after(UNREGISTER_TIMEOUT_S):
             async with trio.open_nursery() as nursery:
                 for address, server in self._servers.items():
@@ -521,4 +528,4 @@ class Registration(Component):
         try:
             await self._invoke(address, Command(code=RequestCode.UNREGISTER_BROKER, ext=header.to_ext()))
         except TrimqError as error:
-            log.debug("goodbye failed", extra={"namesrv": address, "error": str(error)})
+            log.debug("cannot unregister from the name server", extra={"namesrv": address, "error": str(error)})

@@ -1,9 +1,9 @@
-"""Replies to requests (324, 325): pushed to the client that waits for them, and stored.
+"""Request-reply: a reply is pushed to the client that waits for it, and stored.
 
-The request told who asks (REPLY_TO_CLIENT, a client id) and by which number (CORRELATION_ID). The reply is pushed to
-that client (326) on its own connection, at whichever replica of the group that is, and then stored in the reply topic,
-where it can be looked up later. The answer tells the replier whether the push reached its client: if not it may send
-the same reply again (its unique id is stored once).
+The request carries the requester's client id (REPLY_TO_CLIENT) and a CORRELATION_ID. The reply is pushed over that
+client's own connection, to whichever replica of the group it is connected, and then stored in the reply topic for later
+lookup. The response shows whether the push reached the client. If not, the replier may resend the same reply, which is
+deduplicated by its unique id.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ __all__ = ["ReplyProcessor"]
 log = logging.getLogger(__name__)
 
 PUSH_S = 2.0
-"""How long the asking client has to take a reply: the replier waits 3 s for us."""
+"""How long the requester has to accept a reply. The replier waits 3 s for the broker's response."""
 
 
 class ReplyProcessor(Feature):
-    """Takes replies. Register it for a leader that admits."""
+    """Serves replies. Requires a leader that admits writes."""
 
     def __init__(
         self, replica: ReplicaContext, pipeline: Pipeline, reach: ClientReach, address: Callable[[], str]
@@ -54,17 +54,17 @@ class ReplyProcessor(Feature):
         right=SEND,
     )
     async def reply(self, request: Request) -> bytes | None:
-        """Push, then store. Raises `Refused` for what can be neither."""
+        """Push a reply to the requester, then store it. Raises `Refused` for an invalid reply, before doing either."""
         header = SendHeader.from_ext(request.ext)
         message = decode_message(header, request.command.body, request.reply.peer)
-        message.sequence = None  # a reply is recognised by its unique id
+        message.sequence = None  # a reply is deduplicated by its unique id
         self._pipeline.validate(REPLY, message)
         if message.refusal is not None:
             raise message.refusal
         self._pipeline.prepare(REPLY, message)
         problem = await self._push(header, request)
         if problem:
-            log.debug("reply not handed over", extra={"problem": problem})
+            log.debug("reply not delivered", extra={"problem": problem})
         self._counters.replies += 1
         if not self._config.store_reply:
             return request.respond(ResponseCode.SYSTEM_ERROR, problem) if problem else self._pushed(header, request)
@@ -75,11 +75,11 @@ class ReplyProcessor(Feature):
         return None
 
     async def _push(self, header: SendHeader, request: Request) -> str:
-        """Hand the reply to the client that waits for it. Returns what went wrong, empty when it has it."""
+        """Push the reply to the client that waits for it. Return a description of the failure, or "" on success."""
         found = properties.parse(header.properties)
         client_id = found.get(properties.REPLY_TO_CLIENT, "")
         if not client_id:
-            return "REPLY_TO_CLIENT is null, can not find reply client: a reply carries the request's properties"
+            return "REPLY_TO_CLIENT is null, can not find reply client: a reply must carry the request's properties"
         now = self._clock.wall_ms()
         found[properties.PUSH_REPLY_TIME] = str(now)
         push = PushReplyHeader(
@@ -104,7 +104,7 @@ class ReplyProcessor(Feature):
         except ClientUnknown as error:
             return f"push reply message fail, channel of <{client_id}> not found: {error}"
         except ClientSilent:
-            return f"push reply message to <{client_id}> fail: it did not take it within {PUSH_S:g} s"
+            return f"push reply message to <{client_id}> fail: no response within {PUSH_S:g} s"
         if response.code != ResponseCode.SUCCESS:
             return f"push reply message to <{client_id}> fail: {response.remark or response.code}"
         return ""

@@ -1,11 +1,12 @@
-"""What the leader does about room: limits of single topics, purging (9023), and the reserve of a disk that fills.
+"""The leader's management of disk space: per-topic retention limits, purging, and the disk reserve.
 
-**Topics.** All topics share one log, so a topic's messages go in two steps. The leader moves the first offsets of its
-queues by op 40, and from then on no replica serves them. Their bytes go with their segment (`broker.store.retention`).
+**Topics.** All topics share one log, so a topic's messages are deleted in two steps. The leader advances the first
+offsets of its queues (op 40), after which no replica serves them. Their bytes are freed with their segment
+(`broker.store.retention`).
 
-**The reserve.** A log that cannot grow takes no offsets, acknowledgements or deletions either: nobody could work the
-backlog off. So producers are refused a little earlier. That is not needed while a majority has room without the leader,
-which hands over when its disk is full.
+**The reserve.** A log that cannot grow also cannot store offsets, acknowledgements or deletions, so the backlog could
+never be worked off. Sends are therefore rejected a little before the disk is full. That is unnecessary while the other
+replicas form a majority with free space, because a leader with a full disk hands over leadership.
 """
 
 from __future__ import annotations
@@ -44,38 +45,43 @@ MEASURE_EVERY_S: Final = 1.0
 
 
 class TopicRetention(Feature):
-    """Deletes the oldest messages of single topics."""
+    """Deletes the oldest messages of individual topics."""
 
     def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
         super().__init__(replica)
         self._peers = peers
 
     async def allow(self, topic: str, age_ms: int = 0) -> None:
-        """Get ready to delete from a topic, now or at this age. Raises `Refused`."""
+        """Check that messages may be deleted from a topic, now or at `age_ms`, and raise the feature level.
+
+        Raises `Refused`.
+        """
         if names.is_system_topic(topic) or names.is_reserved(topic):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {topic} belongs to the system and keeps its messages")
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"topic {topic} is a system topic, and its messages cannot be deleted"
+            )
         kept_ms = self._store.config.retention.reserved_ms
         if age_ms > kept_ms:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"{KEEP_TIME}={age_ms / 3_600_000:g} hours is longer than the log of all topics is kept,"
-                f" {kept_ms / 3_600_000:g}: raise fileReservedTime first",
+                f"{KEEP_TIME} of {age_ms / 3_600_000:g} hours exceeds the log's retention of "
+                f"{kept_ms / 3_600_000:g} hours: raise fileReservedTime first",
             )
-        await self._peers.raise_level(TRIM_LEVEL, "retention by topic")
+        await self._peers.raise_level(TRIM_LEVEL, "per-topic retention")
 
     async def allow_compaction(self, topic: str) -> None:
-        """Get ready to create a compacted topic. Raises `Refused`."""
+        """Check that a topic may be compacted, and raise the feature level. Raises `Refused`."""
         if names.is_system_topic(topic) or names.is_derived(topic):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {topic} belongs to the system and keeps its messages")
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {topic} is a system topic and cannot be compacted")
         await self._peers.raise_level(LEVEL_4, "compaction")
 
     @route(RequestCode.PURGE_TOPIC, right=DELETE_TOPIC, destructive=True)
     async def purge(self, request: Request) -> bytes:
-        """Code 9023: delete a topic's messages, or those stored before a time. Queues and offsets stay."""
+        """Delete all of a topic's messages, or those stored before a time. Its queues and offsets are kept."""
         header = PurgeTopicHeader.from_ext(request.ext)
         info = self._admission.view.topic(header.topic.encode())
         if info is None:
-            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"there is no topic {header.topic} here")
+            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {header.topic} does not exist on this broker")
         if reason := conflict(info, Use.PURGE):
             raise Refused(ResponseCode.INVALID_PARAMETER, reason)
         await self.allow(info.name)
@@ -92,13 +98,13 @@ class TopicRetention(Feature):
 
     @leader_task
     async def run_term(self) -> None:
-        """Hold topics to their limits until cancelled."""
+        """Enforce the topics' retention limits until cancelled."""
         for info in self._state.topics.all():
             try:
                 RetentionLimits.of(info.attributes)
             except typed_values.ConfigError as error:
                 log.warning(
-                    "a topic's limits are invalid and not applied", extra={"topic": info.name, "error": str(error)}
+                    "ignoring a topic's invalid retention limits", extra={"topic": info.name, "error": str(error)}
                 )
         while True:
             await trio.sleep(TRIM_EVERY_S)
@@ -108,7 +114,7 @@ class TopicRetention(Feature):
                 try:
                     await self._limit(info)
                 except (LookupError, StoreError, OSError, OutcomeUnknown) as error:
-                    log.warning("a topic is not trimmed this time", extra={"topic": info.name, "error": str(error)})
+                    log.warning("cannot trim a topic, will retry", extra={"topic": info.name, "error": str(error)})
 
     async def _limit(self, info: Topic) -> None:
         age_ms, size = info.limits
@@ -120,22 +126,22 @@ class TopicRetention(Feature):
                 await self._since(key, self._clock.wall_ms() - age_ms) if age_ms else 0,
                 await self._store.queues.offset_by_size(key, size) if size else 0,
             )
-        if self._admission.view.topic(info.name.encode()) == info:  # nobody has lifted the limits meanwhile
+        if self._admission.view.topic(info.name.encode()) == info:  # the limits have not changed in the meantime
             await self._trim(info, firsts)
 
     async def _since(self, key: int, time_ms: int) -> int:
-        """The first offset that was stored at or after a time. Raises `StoreError`."""
+        """Return the first offset that was stored at or after a time. Raises `StoreError`."""
         store, low = self._store, self._store.queues.first_offset(key)
         if await store.store_time(key, low) >= time_ms:
             return low
         first = await store.offset_by_time(key, time_ms)
-        # The search takes what it cannot read for old, which is no reason to delete it.
+        # The search treats unreadable messages as old, which must not cause their deletion.
         if first > low and not 0 < await store.store_time(key, first - 1) < time_ms:
-            raise StoreError(f"the time of message {first - 1} in queue {queue_of(key)} cannot be read")
+            raise StoreError(f"cannot read the store time of message {first - 1} in queue {queue_of(key)}")
         return first
 
     async def _trim(self, info: Topic, firsts: Mapping[int, int]) -> int:
-        """Have queues begin at these offsets. Returns how many messages that deletes."""
+        """Advance the queues' first offsets. Return the number of messages that this deletes."""
         lows = {key: low for key, first in firsts.items() if (low := self._store.queues.first_offset(key)) < first}
         if lows:
             await self._admission.apply([Trim(info.tid, [(queue_of(key), firsts[key]) for key in lows])])
@@ -145,7 +151,7 @@ class TopicRetention(Feature):
 
 
 class DiskReserve(Feature):
-    """Measures the free room of one replica, and closes the group to producers while it leads without any."""
+    """Measures a replica's free disk space, and rejects sends while it leads and is down to the reserve."""
 
     def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
         super().__init__(replica)
@@ -153,7 +159,7 @@ class DiskReserve(Feature):
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Until cancelled."""
+        """Measure the free space until cancelled."""
         task_status.started()
         store = self._store
         while True:
@@ -162,12 +168,16 @@ class DiskReserve(Feature):
             closed = store.on_reserve and self._replicator.admitting and not await self._others_have_space()
             if closed != store.closed_to_producers:
                 store.closed_to_producers = closed
-                phrase = "disk is nearly full; sends are refused" if closed else "sends are no longer refused here"
+                phrase = (
+                    "disk is nearly full, rejecting sends"
+                    if closed
+                    else "no longer rejecting sends for lack of disk space"
+                )
                 log.warning(phrase, extra={"group": self._config.broker_name, "free": store.space[0]})
             await trio.sleep(MEASURE_EVERY_S)
 
     async def _others_have_space(self) -> bool:
-        """Whether the group goes on by itself when this disk is full."""
+        """Return whether the other replicas can keep the group writable when this disk is full."""
         status, voters = self._replicator.status(), dict(self._replicator.replicas.voters)
         if status.strategy != "raft":
             return False

@@ -1,13 +1,13 @@
-"""Send requests: codes 10, 310 and 320, served synchronously for a whole read pass.
+"""Send requests, served synchronously for all frames of one read.
 
-They are decoded here, pass the produce pipeline (`broker.queues.produce`), and go to the admission, which assigns
-offsets, recognises duplicates and responds once the entry is acknowledged. Plain sends do not come here where the
-compiled path takes them first (`broker.log.plain_sends`).
+A send is decoded here, passes through the produce pipeline (`broker.queues.produce`), and goes to the admission, which
+assigns offsets, deduplicates, and responds once the entry is acknowledged. Plain sends bypass this module if the
+compiled path is available (`broker.log.plain_sends`).
 
-An atomic send (code 9021, a trimq extension) stores messages of several topics as one entry, all or none. It is
-a hot code like a send, so that it keeps its place among the sends of its producer. Only a request that is sent `again`
-after an unknown outcome has to look ids up first; it waits in a small queue for that, and whatever the same producer
-sends meanwhile is refused as out of sequence and comes again.
+An atomic send, a trimq extension, stores messages for several topics in one entry, all or none. It has a hot route like
+a send, so that it stays in order with its producer's other sends. Only a retry after an unknown outcome (`again`) must
+look up ids first. It waits for that in a small queue, and anything that the same producer sends meanwhile is rejected
+as out of sequence and retried.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ __all__ = ["MAX_RECONSUME_VERSION", "AtomicProcessor", "SendProcessor", "decode_
 log = logging.getLogger(__name__)
 
 MAX_RECONSUME_VERSION = 121
-"""V3_4_9: from here on a client's own maxReconsumeTimes counts."""
+"""V3_4_9, the first client version whose own maxReconsumeTimes is honoured."""
 _CANCEL: Final = b"TIMER_DEL_UNIQKEY"
 
 
 class SendProcessor(Feature):
-    """Takes sends of one replica. Register it for a leader that admits."""
+    """Serves the sends of one replica. Requires a leader that admits writes."""
 
     def __init__(
         self, replica: ReplicaContext, pipeline: Pipeline, cancel: Callable[[str, str, Response], None]
@@ -79,7 +79,7 @@ class SendProcessor(Feature):
         right=rights.SEND,
     )
     def send(self, request: TypedRequest[SendHeader], reply: ReplyTo) -> bytes | None:
-        """Admit one send; the admission responds. Raises `Refused` before anything is placed."""
+        """Admit one send. The admission sends the response. Raises `Refused` before anything is stored."""
         header = request.header
         try:
             head = decode_message(header, request.body, reply.peer)
@@ -93,16 +93,18 @@ class SendProcessor(Feature):
         return None
 
     def admit(self, request: TypedRequest[SendHeader], response: Response, *, duplicate_only: bool = False) -> None:
-        """The same for a send to a logical queue, from the protocol that stores it once across a move.
+        """Like `send`, for a send to a logical queue that comes through `broker.features.logical_sends`.
 
-        `duplicate_only`: respond if it is stored already, else refuse it with NOT_LEADER_FOR_QUEUE.
+        With `duplicate_only`, respond only if it is already stored, and otherwise reject it with NOT_LEADER_FOR_QUEUE.
         """
         head = decode_message(request.header, request.body, response.reply.peer)
         if self._admission.view.topic(head.topic) is None:
             raise _no_topic(request.header.topic)
         head.relayed = True
         if duplicate_only:
-            head.refusal = Refused(ResponseCode.NOT_LEADER_FOR_QUEUE, "this queue is not open here")
+            head.refusal = Refused(
+                ResponseCode.NOT_LEADER_FOR_QUEUE, "this queue does not accept sends in this replica group"
+            )
         self._admit(head, request, response)
 
     def _admit(self, head: PutMessage, request: TypedRequest[SendHeader], response: Response) -> None:
@@ -125,13 +127,13 @@ class SendProcessor(Feature):
 
     def _admit_batch(self, head: PutMessage, request: TypedRequest[SendHeader], response: Response) -> None:
         if is_deferred(head.properties):
-            raise illegal("a batch cannot hold delayed or transactional messages: send those one by one")
+            raise illegal("a batch cannot contain delayed or transactional messages: send them individually")
         sends, head.properties = self._admission.sends, b""
         plain = None if self._pipeline.reads_elements(head.topic) else sends.plain_batch(head, request.body)
         try:
             listed = None if plain else list(iter_batch(request.body))
         except RecordError as error:
-            raise illegal(f"the batch cannot be read: {error}") from None
+            raise illegal(f"cannot decode the batch: {error}") from None
         self._pipeline.validate(BATCH, head, listed)
         self._pipeline.prepare(BATCH, head, listed)
         elements = plain or listed or ()
@@ -139,10 +141,10 @@ class SendProcessor(Feature):
         self._counters.took(len(elements), len(request.body), request.header.topic)
 
     def _retry(self, head: PutMessage, request: TypedRequest[SendHeader]) -> None:
-        """A consumer sends a failed message to its retry topic: beyond its last attempt it is a dead letter.
+        """Handle a failed message that a consumer sends to its retry topic. Dead-letter it after its last attempt.
 
-        Ordered consumers, which hold locks, try again in place. They send a message here when its attempts are used up,
-        and count those that were made; the others count the one that is to come.
+        Ordered consumers, which hold locks, retry in place and send a message here only when its attempts are used up.
+        Their count covers the attempts already made, whereas other consumers also count the next one.
         """
         header = request.header
         owner = named_owner(header.topic)
@@ -153,7 +155,7 @@ class SendProcessor(Feature):
         if info is None:
             raise Refused(
                 ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-                f"consumer group {group} does not exist here: it is created by its first heartbeat",
+                f"consumer group {group} does not exist on this broker: send a heartbeat to create it",
             )
         own_limit = header.max_reconsume_times if request.version >= MAX_RECONSUME_VERSION else None
         attempt = header.reconsume_times + self._admission.view.tables.locks.held(info.gid)
@@ -169,11 +171,11 @@ class SendProcessor(Feature):
 
 
 def decode_message(header: SendHeader, body: bytes, peer: str) -> PutMessage:
-    """The message of a send or a reply, as the client at `peer` sent it. Raises `Refused`."""
+    """Build the message of a send or reply from the client at `peer`. Raises `Refused`."""
     try:
         raw = header.properties.encode()
     except UnicodeEncodeError:
-        raise illegal("the properties are not valid text (UTF-8)") from None
+        raise illegal("the properties are not valid UTF-8") from None
     return PutMessage(
         header.topic.encode(errors="replace"),
         header.queue_id,
@@ -195,16 +197,16 @@ def decode_message(header: SendHeader, body: bytes, peer: str) -> PutMessage:
 
 
 def _no_topic(name: str) -> Refused:
-    return Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {name} does not exist here: refresh the route")
+    return Refused(ResponseCode.TOPIC_NOT_EXIST, f"topic {name} does not exist on this broker: refresh the route")
 
 
 AGAIN_MAX = 64
-"""Requests that wait for a look-up."""
+"""The maximum number of retried atomic sends that wait for a lookup."""
 CANDIDATES_MAX = 64
 
 
 class AtomicProcessor(Feature):
-    """Takes messages of several topics together. Register it for a leader that admits."""
+    """Serves atomic sends. Requires a leader that admits writes."""
 
     def __init__(self, replica: ReplicaContext, pipeline: Pipeline) -> None:
         super().__init__(replica)
@@ -215,7 +217,7 @@ class AtomicProcessor(Feature):
 
     @hot_route(RequestCode.SEND_ATOMIC, decoder=decode_atomic_send, needs=Needs.ADMITTING, right=rights.SEND_ALL)
     def send(self, request: TypedRequest[AtomicHeader], reply: ReplyTo) -> bytes | None:
-        """Code 9021. The admission answers. Raises `Refused` before anything is placed."""
+        """Admit an atomic send. The admission sends the response. Raises `Refused` before anything is stored."""
         try:
             self._admit(request, reply)
         except Refused:
@@ -248,27 +250,27 @@ class AtomicProcessor(Feature):
             try:
                 self._again_in.send_nowait((messages, sequence, response))
             except trio.WouldBlock:
-                raise Overloaded("too many repeated messages are being looked up") from None
+                raise Overloaded("too many retried atomic sends are waiting for deduplication") from None
             return
         self._admission.sends.put_atomic(messages, sequence, response)
         for message in messages:
             self._counters.took(1, len(message.body), message.topic.decode())
 
-    # --- what is sent again after an unknown outcome
+    # --- retries after an unknown outcome
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Look up, then store or answer, one request after the other."""
+        """Process retries one at a time: look up their ids, then store them or respond with the original result."""
         task_status.started()
         async for messages, sequence, response in self._again_out:
             try:
-                await self._once_more(messages, sequence, response)
+                await self._serve_retry(messages, sequence, response)
             except Refused as refused:
                 response.reply.send(refusal_frame(response, refused))
             except (NotLeading, Overloaded, StoreError, OSError) as error:
                 response.reply.send(refusal_frame(response, Refused(ResponseCode.NOT_STORED, str(error))))
 
-    async def _once_more(
+    async def _serve_retry(
         self, messages: list[PutMessage], sequence: tuple[int, int, int, int] | None, response: Response
     ) -> None:
         while True:
@@ -277,11 +279,11 @@ class AtomicProcessor(Feature):
             records = [await self._stored(message) for message in messages]
             if any(record is not None for record in records):
                 break
-            if self._producer(sequence) == known:  # the original did not come in the meantime
+            if self._producer(sequence) == known:  # the original has not arrived in the meantime
                 self._admission.sends.put_atomic(messages, sequence, response)
                 return
         if any(record is None for record in records):
-            raise illegal("some of these messages were stored before, others not")
+            raise illegal("only some of these messages have already been stored")
         places = []
         for message, record in zip(messages, filter(None, records), strict=True):
             stored_at = record.queue_id, record.queue_offset, record.position

@@ -1,8 +1,8 @@
-"""Send-back (code 36): a message that a consumer could not process comes back later, or becomes a dead letter.
+"""Send-back: a message that a consumer could not process is redelivered later, or becomes a dead letter.
 
 The message is read from the log by its position, and `broker.queues.delivery` decides its next state. A retry is a copy
-that waits, at a delay level or in the timer wheel, for the retry topic of the consumer group. The response leaves when
-the copy is committed.
+that waits at a delay level or in the timing wheel, and then enters the consumer group's retry topic. The response is
+sent when the copy is committed.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ from trimq.wire.headers.send import SendBackHeader
 __all__ = ["SendBackProcessor"]
 
 FIRST_RETRY_LEVEL = 3
-"""10 s with the default levels; each attempt waits one level longer."""
+"""The delay level of the first retry, 10 s by default. Each further attempt uses the next level."""
 
 
 class SendBackProcessor(Feature):
-    """Takes messages back. Register it for a leader that admits."""
+    """Serves send-backs. Requires a leader that admits writes."""
 
     def __init__(self, replica: ReplicaContext, statistics: Statistics, rng: random.Random) -> None:
         super().__init__(replica)
@@ -49,12 +49,12 @@ class SendBackProcessor(Feature):
 
     @route(RequestCode.CONSUMER_SEND_MSG_BACK, pool="client", needs=Needs.ADMITTING, right=use_group("group"))
     async def send_back(self, request: Request) -> bytes | None:
-        """Read the message, place its copy. The admission answers. Raises `Refused`."""
+        """Read a failed message and store its copy. The admission sends the response. Raises `Refused`."""
         header = SendBackHeader.from_ext(request.ext)
         return await self.take(request, header)
 
     async def has(self, header: SendBackHeader) -> bool:
-        """Whether this group's log has that very message at the position."""
+        """Return whether this replica group's log has the requested message at the given position."""
         try:
             record = await self._read(header.offset)
         except Refused:
@@ -65,15 +65,15 @@ class SendBackProcessor(Feature):
         return header.origin_msg_id in ids and header.origin_topic in topics
 
     async def take(self, request: Request, header: SendBackHeader) -> bytes | None:
-        """`send_back`, for a message that lies in this group."""
+        """Serve a send-back for a message that is stored in this replica group."""
         info = self._admission.view.group(header.group)
         if info is None:
             raise Refused(
                 ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-                f"consumer group {header.group} does not exist here: it is created by its first heartbeat",
+                f"consumer group {header.group} does not exist on this broker: send a heartbeat to create it",
             )
         if not self._config.permission & 2:
-            raise Refused(ResponseCode.NO_PERMISSION, f"the broker {self._config.broker_name} is read only")
+            raise Refused(ResponseCode.NO_PERMISSION, f"broker {self._config.broker_name} is read-only")
         record = await self._read(header.offset)
         self._access.require(request, SUB, record.topic.decode())
         own_limit = header.max_reconsume_times if request.command.version >= MAX_RECONSUME_VERSION else None
@@ -98,16 +98,17 @@ class SendBackProcessor(Feature):
         return None
 
     async def _read(self, position: int) -> Record:
-        """The committed message at a position of the log."""
+        """Return the committed message at a log position."""
         missing = Refused(
-            ResponseCode.SYSTEM_ERROR, f"no message at position {position}: it expired, or the id is of another group"
+            ResponseCode.SYSTEM_ERROR,
+            f"no message at position {position}: it expired or belongs to another replica group",
         )
         if not 0 <= position < self._replicator.visible():
             raise missing
         try:
             return unpack_record(await self._store.read_record(position))
         except TierError as error:
-            raise Refused(ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}") from None
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"cannot read the message: {error}") from None
         except (RecordError, StoreError, OSError):
             raise missing from None
 
@@ -118,9 +119,9 @@ class SendBackProcessor(Feature):
         return message
 
     def _retry(self, record: Record, topic: bytes, header: SendBackHeader, state: Redeliver, queues: int) -> PutMessage:
-        """The copy that waits for the next attempt; a dead letter if the properties leave no room for a retry's."""
+        """Return the delayed copy for the next attempt, or a dead letter if the retry's properties do not fit."""
         message = retry_of(record, names.retry_topic(header.group), topic, state, self._clock.wall_ms())
-        # In the group's retry topic only this property names the origin, so it cannot be left out.
+        # In the group's retry topic, only this property identifies the original topic, so it must not be omitted.
         message.properties = properties.updated(message.properties, {b"RETRY_TOPIC": topic})
         info = self._admission.ensure_topic(message.topic)
         message.queue_id = self._rng.randrange(max(1, min(queues, info.write_queues)))
@@ -138,7 +139,7 @@ class SendBackProcessor(Feature):
         return self._dead_letter(record, topic, header.group, Dead(state.attempts, cause))
 
     def _delay(self, requested_level: int, state: Redeliver) -> dict[str, str]:
-        """The delay as a property: the consumer's own level, else by the policy, else one level more each attempt."""
+        """Return the delay as properties: the consumer's level, else the policy's delay, else one level per attempt."""
         config = self._config
         if requested_level or state.delay_s is None:
             return {"DELAY": str(requested_level or FIRST_RETRY_LEVEL + state.attempts - 1)}

@@ -1,4 +1,4 @@
-"""Keeps sends in their order of arrival although each runs in a task of its own."""
+"""Keeps sends in order of arrival although each runs in its own task."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ __all__ = ["SendOrder"]
 
 
 class SendOrder:
-    """A line of sends for each key, such as a client and a queue."""
+    """A FIFO queue of sends for each key, such as a client and a message queue."""
 
     def __init__(self) -> None:
         self._newest: dict[Hashable, trio.Event] = {}
 
     def join(self, key: Hashable, send: Callable[[trio.Event], Awaitable[bytes | None]]) -> Awaitable[bytes | None]:
-        """Take the next place in a line now. The result must be awaited: it runs `send` after its predecessor.
+        """Join a key's queue immediately. The result must be awaited, and runs `send` after its predecessor.
 
-        `send` may set the event that it is given, to let its successor start before it returns.
+        `send` may set the event that it receives to let its successor start before it returns.
         """
         before, done, arrived = self._newest.get(key), trio.Event(), trio.current_time()
         self._newest[key] = done
@@ -32,7 +32,9 @@ class SendOrder:
                 if before is not None:
                     await before.wait()
                 if trio.current_time() - arrived > WAIT_S:
-                    raise Refused(ResponseCode.SYSTEM_BUSY, "[OVERLOAD]earlier sends to this queue wait: try again")
+                    raise Refused(
+                        ResponseCode.SYSTEM_BUSY, "[OVERLOAD]earlier sends to this queue are still waiting: try again"
+                    )
                 return await send(done)
             finally:
                 done.set()

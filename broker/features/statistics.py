@@ -1,10 +1,11 @@
-"""Traffic of topics and consumer groups over a minute, an hour and a day (code 315): stored, consumed, sent back.
+"""Throughput of topics and consumer groups over a minute, an hour and a day: stored, consumed and sent back.
 
-Nothing is counted on the hot path. What a topic took is the growth of its queues' ends, what a consumer group finished
-is the growth of its offsets: both are functions of the log, so every replica has them, and a new leader starts no new
-count. Their bytes are in the queue index. Only what is given back is counted where it comes in. The spans are those of
-RocketMQ's StatsItem: samples every 10 s for the minute, 10 minutes for the hour, one hour for the day; all sums are
-read every 10 s, in slices.
+Nothing is counted on the hot path. A topic's stored count is the growth of its queues' ends, and a consumer group's
+finished count is the growth of its offsets. Both derive from the log, so every replica has them and a failover does not
+reset them. Their sizes come from the queue index. Only send-backs are counted as they arrive.
+
+The windows are those of RocketMQ's StatsItem: a sample every 10 s for the minute, every 10 minutes for the hour, and
+every hour for the day. All totals are read every 10 s, in slices.
 """
 
 from __future__ import annotations
@@ -30,18 +31,18 @@ TOPIC_PUT = "TOPIC_PUT_NUMS"
 GROUP_GET = "GROUP_GET_NUMS"
 SENT_BACK = "SNDBCK_PUT_NUMS"
 TOPIC = -1
-"""Stands for a topic itself among the readers of a queue, which are groups' ids."""
+"""The reader id of the topic itself. The other readers of a queue are consumer group ids."""
 ITEMS_MAX = 100_000
-"""Items with samples; those beyond it have none."""
+"""The maximum number of items that are sampled."""
 SIZED_MAX = 1024
-"""Of more messages between two samples of a queue the newest ones speak for the size of all."""
+"""If a queue grows by more messages between two samples, their size is extrapolated from this many of the newest."""
 SLICE = 256
-"""Items looked at between two checkpoints."""
+"""The number of items to process between two checkpoints."""
 
 
 @dataclass(slots=True)
 class _Item:
-    """Samples of (seconds, total), oldest first; totals never fall."""
+    """Samples of (seconds, total), oldest first. Totals never decrease."""
 
     minute: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=7))
     hour: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=7))
@@ -56,7 +57,7 @@ class _Item:
                 samples.append((now, total))
 
     def data(self, events: _Item) -> BrokerStatsData:
-        """`events` counts what this one measures; it is itself where events are counted."""
+        """Return the statistics. `events` counts the messages that this item measures, and may be the item itself."""
         return BrokerStatsData(
             statsDay=_grown(self.day, self.minute[-1], events.day, events.minute[-1]),
             statsHour=_grown(self.hour, self.minute[-1], events.hour, events.minute[-1]),
@@ -86,7 +87,7 @@ class Statistics(Component):
         self._counters = counters
         self._items: dict[tuple[str, str], _Item] = {}
         self._sized: dict[int, dict[int, int]] = {}
-        """Reader → queue → the offset up to which bytes were added up."""
+        """Reader → queue → the offset up to which sizes have been summed."""
         self._totals: dict[int, dict[int, int]] = {}
         """Consumer group → topic → the sum of its offsets at the last sample."""
         self._sent_back: Counter[str] = Counter()
@@ -95,19 +96,19 @@ class Statistics(Component):
         """When the last sample was taken, and the highest topic id then."""
 
     def data(self, name: str, key: str) -> BrokerStatsData | None:
-        """What is known of `TOPIC_PUT_NUMS` of a topic, `GROUP_GET_NUMS` of `topic@group`, ...; None if nothing."""
+        """Return a statistic such as `TOPIC_PUT_NUMS` of a topic or `GROUP_GET_NUMS` of `topic@group`, or None."""
         item = self._items.get((name, key))
         return item.data(self._items[name.replace("_SIZE", "_NUMS"), key]) if item is not None else None
 
     def sent_back(self, topic: str, group: str) -> None:
-        """A consumer group gave a message of a topic back."""
+        """Count a message of a topic that a consumer group sent back."""
         key = f"{topic}@{group}"
         if key not in self._sent_back:
             self._put(SENT_BACK, key, trio.current_time(), 0)
         self._sent_back[key] += 1
 
     def finished_per_s(self, topic: str, group: str) -> float:
-        """Messages of a topic that a consumer group finished per second, over the last minute."""
+        """Return how many of a topic's messages a consumer group finished per second over the last minute."""
         found = self.data(GROUP_GET, f"{topic}@{group}")
         return found.statsMinute.tps if found is not None else 0.0
 
@@ -161,7 +162,7 @@ class Statistics(Component):
             del self._items[gone]
 
     def _is_idle(self, gid: int) -> bool:
-        """Whether a group's offsets are those of the last sample, so that they need not be walked."""
+        """Return whether a group's offsets are unchanged since the last sample, so that they can be skipped."""
         topics = self._state.topics.by_id
         if gid not in self._totals or self._sized.get(gid) != self._state.offsets.of_group(gid):
             return False
@@ -172,9 +173,9 @@ class Statistics(Component):
         self._grow("GROUP_GET_SIZE", key, now, grown)
 
     def _begin(self, name: str, key: str, then: float, reader: int, queues: Mapping[int, int]) -> None:
-        """A topic that is younger than the last sample had nothing then: its first messages count, too."""
+        """Start a topic created since the last sample at zero, so that its first messages are counted too."""
         for each in (name, name.replace("_NUMS", "_SIZE")):
-            self._items.pop((each, key), None)  # of a deleted topic with the same name
+            self._items.pop((each, key), None)  # left over from a deleted topic with the same name
             self._put(each, key, then, 0)
         self._sized.setdefault(reader, {}).update(dict.fromkeys(queues, 0))
 
@@ -185,17 +186,17 @@ class Statistics(Component):
             await trio.lowlevel.checkpoint()
 
     def _by_topic(self, gid: int) -> dict[int, dict[int, int]]:
-        """A consumer group's offsets by queue, for each topic."""
+        """Return a consumer group's offsets by topic and queue."""
         found: dict[int, dict[int, int]] = {}
         for key, offset in self._state.offsets.of_group(gid).items():
             found.setdefault(tid_of(key), {})[key] = offset
         for tid, offsets in found.items():
-            if (topic := self._state.topics.by_id.get(tid)) is not None:  # so that a move is no progress
+            if (topic := self._state.topics.by_id.get(tid)) is not None:  # a move must not count as progress
                 found[tid] = topic.stored_offsets(offsets, self._queues.next_offset)
         return found
 
     async def _bytes(self, reader: int, ends: Mapping[int, int], sized: dict[int, dict[int, int]]) -> int:
-        """The bytes of the messages by which a reader has come further since the last sample; notes `sized`."""
+        """Return the size of the messages that a reader has passed since the last sample, and update `sized`."""
         grown, earlier, noted = 0, self._sized.get(reader, {}), sized.setdefault(reader, {})
         for key, end in ends.items():
             before = earlier.get(key, end)
@@ -205,7 +206,7 @@ class Statistics(Component):
             try:
                 words = await self._queues.units(key, max(start, end - SIZED_MAX), min(end - start, SIZED_MAX))
             except (LookupError, StoreError, OSError):
-                continue  # deleted or damaged meanwhile: nobody can say how large they were
+                continue  # deleted or corrupt, so their size is unknown
             if words:
                 grown += sum(words[1::UNIT_WORDS]) * (end - start) * UNIT_WORDS // len(words)
         return grown

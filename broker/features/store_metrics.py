@@ -1,7 +1,7 @@
 """The leader's metrics that need reads from the store: pending timer messages, and the age of the oldest message.
 
-A background task does the reading, and a scrape goes without these metrics if it is late: a hung disk must not take
-down the page that shows it.
+A background task does the reading, and a scrape omits these metrics if that task is late. A hung disk must not take
+down the page that would reveal it.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ __all__ = ["StoreMetrics"]
 
 READ_TIMEOUT_S: Final = 2.0
 TIMERS_MAX: Final = 1_000_000
-"""With more index entries of timers, a scrape does not read their due times."""
+"""If there are more timer index entries than this, a scrape does not read their due times."""
 SLICE: Final = 4_096
 DUE_WITHIN_S: Final = (0, 5, 60, 300, 900, 3_600, 14_400, 28_800, 86_400)
-"""Zero for those that are overdue; the other bounds are RocketMQ's."""
+"""The bucket bounds. Zero is for overdue messages, and the others are RocketMQ's."""
 
 
 class StoreMetrics(Feature):
-    """One per replica."""
+    """Computes the store metrics of one replica."""
 
     def __init__(self, replica: ReplicaContext, timers: TimerService) -> None:
         super().__init__(replica)
@@ -39,7 +39,7 @@ class StoreMetrics(Feature):
         self._request, self._requests = trio.open_memory_channel[tuple[list[Family], trio.Event]](1)
 
     async def families(self) -> list[Family]:
-        """Nothing where this replica does not lead."""
+        """Return the metrics. The list is empty except on the leader."""
         found, done = list[Family](), trio.Event()
         if self._replicator.is_ready:
             with suppress(trio.WouldBlock), trio.move_on_after(READ_TIMEOUT_S):
@@ -52,7 +52,7 @@ class StoreMetrics(Feature):
         """Serve scrapes until cancelled."""
         task_status.started()
         async for found, done in self._requests:
-            with suppress(LookupError, StoreError, OSError):  # deleted meanwhile, or damaged
+            with suppress(LookupError, StoreError, OSError):  # deleted in the meantime, or corrupt
                 found += await self._retention()
                 found += await self._timer_families()
             done.set()
@@ -69,8 +69,8 @@ class StoreMetrics(Feature):
         enqueued = sum(map(self._store.queues.next_offset, keys))
         admitted = sum(map(self._admission.view.next_offset, keys)) if self._replicator.is_ready else enqueued
         families = [
-            Family("rocketmq_timer_enqueue_total", "counter", "Timer messages ever stored.", [({}, enqueued)]),
-            gauge("rocketmq_timer_enqueue_lag", "Timer messages accepted and not indexed yet.", admitted - enqueued),
+            Family("rocketmq_timer_enqueue_total", "counter", "Total timer messages stored.", [({}, enqueued)]),
+            gauge("rocketmq_timer_enqueue_lag", "Timer messages accepted but not yet indexed.", admitted - enqueued),
         ]
         if sum(end - start for start, end in waiting.values()) > TIMERS_MAX:
             return families
@@ -86,13 +86,17 @@ class StoreMetrics(Feature):
         bounded = zip(DUE_WITHIN_S[1:], remaining.counts[1:], strict=False)
         return [
             *families,
-            gauge("rocketmq_timing_messages", "Timer messages that are not delivered yet.", sum(remaining.counts)),
+            gauge("rocketmq_timing_messages", "Timer messages not yet delivered.", sum(remaining.counts)),
             gauge("rocketmq_timer_dequeue_lag", "Timer messages that are overdue.", remaining.counts[0]),
-            gauge("rocketmq_timer_dequeue_latency_milliseconds", "How overdue the first of them is.", overdue_ms),
+            gauge(
+                "rocketmq_timer_dequeue_latency_milliseconds",
+                "Time by which the oldest overdue timer message is late.",
+                overdue_ms,
+            ),
             Family(
                 "rocketmq_timer_message_snapshot",
                 "gauge",
-                "Timer messages that are due within the bound, and after the bound before it.",
+                "Timer messages due after the previous bound and within this one.",
                 [({"timer_bound_s": str(bound)}, count) for bound, count in bounded],
             ),
         ]

@@ -1,23 +1,22 @@
-"""Timed messages: delivery at any time, cancelling (370) and listing (9020).
+"""Timed messages: delivery at an arbitrary time, recall and listing.
 
-**Delivery** is one task of the ready leader. It opens the slot of the timing wheel (`delay_routing.py`) that is
-current, sleeps until the slot's next message is due, and delivers all that are due with op 24 in the same entry; far
-messages are moved on. So nothing is delivered twice or lost, whoever leads next; nothing is early, since the leader's
-wall clock decides; and the state that a failover needs is three numbers for each queue.
+**Delivery** is one task of the ready leader. It opens the current slot of the timing wheel (`delay_routing.py`), sleeps
+until the slot's next message is due, and delivers all due messages with op 24 in the same entry. It also rolls the
+messages of the far queue. A failover therefore neither repeats nor loses a message, and needs only three numbers of
+state per queue. No message is early by the leader's wall clock.
 
-`OpenSlot` knows its messages from index units alone, so a million messages that are due within the same five minutes
-take 20 MB, and no record is read before its time. Each batch of units is sorted by itself, and a heap merges the
-batches: no step takes longer with more messages.
+`OpenSlot` works from index units alone, so a million messages that are due within the same five minutes take 20 MB, and
+no record is read before it is due. Each batch of units is sorted separately and a heap merges the batches, so no single
+step takes longer as the number of messages grows.
 
-The one subtle thing. A message that was admitted a moment ago and is not dispatched yet is not in the slot, and the
-cursor must not pass it. So before anything is delivered up to the time T, the queue must be dispatched as far as it had
-grown when T was read; what is admitted after that is due later than T, because admission never places a message at or
-before the log's time (`Placing`).
+There is one subtlety. A message that is admitted but not dispatched yet is not in the slot, and the cursor must not
+pass it. Before delivering up to a time T, the task therefore waits until the queue is dispatched up to the end that it
+had when T was read. Anything admitted later is due after T, because `DelayRouter` never sets a due time at or before
+the log time.
 
-**Cancelling** (370) and listing (9020). A recall finds its message by the due time in a short slot, and otherwise by
-the unique id in the key index, where a copy that was moved on meanwhile is found as well. Whether the message still
-waits is looked up in one step with placing op 25: a message is either delivered or recalled, and the caller learns
-which.
+**A recall** finds its message by due time if the slot is short, and otherwise by unique id in the key index, which also
+finds a copy that has been rolled since. Checking that the message is still pending and adding op 25 are one step, so a
+message is either delivered or recalled, and the response says which.
 """
 
 from __future__ import annotations
@@ -85,32 +84,33 @@ _OFFSET_MASK: Final = (1 << _OFFSET_BITS) - 1
 UNIT_WORDS: Final = 3
 
 BATCH_MAX = 256
-"""Messages delivered in one entry."""
+"""The maximum number of messages delivered in one entry."""
 UNITS = 16_384
-"""Index units read at a time when a slot is opened."""
+"""The number of index units read at a time when a slot is opened."""
 OPEN_AHEAD_MS = 20_000
-"""A slot is opened so long before its time: a million messages take about a second to sort."""
+"""How far ahead of its time a slot is opened. Sorting a million messages takes about a second."""
 DISPATCH_POLL_S = 0.002
 
 
 class OpenSlot:
-    """One slot in one queue of the timer topic, from its first message that is not done."""
+    """One slot in one queue of the timer topic, starting at its first unfinished message."""
 
     __slots__ = ("_base_ms", "_count", "_done", "_positions", "_runs", "_sizes", "first", "full", "number", "seen")
 
     def __init__(self, number: int, first: int, done: QueueDone) -> None:
         self.number = number
-        """Slot number: due time divided by the length of a slot."""
+        """The slot number: the due time divided by the length of a slot."""
         self.first = first
-        """Offset at which it begins."""
+        """The offset at which the slot starts."""
         self.seen = first
-        """Units before this offset are known."""
+        """The units before this offset have been added."""
         self.full = False
-        """A message of a later round of the wheel was seen in the queue: this slot gets no more."""
+        """Whether the queue has a message of a later revolution of the wheel, so that this slot is complete."""
         self._done = done
         self._base_ms = number * SLOT_MS
         self._runs: list[tuple[int, Iterator[int]]] = []
-        """A heap of sorted runs, each as its first key and the rest. A key is due time and offset in one integer."""
+        """A heap of sorted runs, each as its first key and the rest. A key packs due time and offset into an integer.
+        """
         self._count = 0
         self._positions, self._sizes = array("q"), array("i")
 
@@ -122,7 +122,7 @@ class OpenSlot:
         return self._count
 
     def add(self, words: Sequence[int]) -> None:
-        """Index units of the queue from offset `seen` on: position, size, due time each."""
+        """Add the queue's index units from offset `seen` on. Each is a position, a size and a due time."""
         found: list[int] = []
         done = (self._done.due_ms, self._done.offset)
         for at in range(2, len(words), UNIT_WORDS):
@@ -138,19 +138,19 @@ class OpenSlot:
         self._add_run(found)
 
     def skip_to(self, offset: int) -> None:
-        """The units from `seen` up to this offset do not exist."""
+        """Skip the missing units from `seen` up to this offset."""
         self._positions.extend(repeat(0, offset - self.seen))
         self._sizes.extend(repeat(0, offset - self.seen))
         self.seen = offset
 
     def next_due(self) -> int | None:
-        """Due time of the first one."""
+        """Return the earliest due time, or None if the slot is empty."""
         return self._base_ms + (self._runs[0][0] >> _OFFSET_BITS) if self._runs else None
 
     def take(self, until_ms: int, count: int, size: int = 1 << 62) -> list[tuple[int, int]]:
-        """Remove and return the first ones that are due by `until_ms`, as (due time, offset).
+        """Remove and return the earliest messages that are due by `until_ms`, as (due time, offset).
 
-        Stops after `count` messages, or after the one with which their records reach `size` bytes.
+        Stop after `count` messages, or once their records total at least `size` bytes.
         """
         runs, taken = self._runs, list[tuple[int, int]]()
         while runs and len(taken) < count and size > 0:
@@ -168,11 +168,11 @@ class OpenSlot:
         return taken
 
     def put_back(self, places: Sequence[tuple[int, int]]) -> None:
-        """They could not be delivered now."""
+        """Put back messages that could not be delivered."""
         self._add_run([(due - self._base_ms) << _OFFSET_BITS | (offset - self.first) for due, offset in places])
 
     def extents(self, offsets: Iterable[int]) -> list[tuple[int, int]]:
-        """Position and size of these records, in log order. Neighbours, which are in one entry, are joined."""
+        """Return the position and size of these records in log order, merging adjacent records of one entry."""
         found: list[tuple[int, int]] = []
         for offset in sorted(offsets):
             position, size = self._positions[offset - self.first], self._sizes[offset - self.first]
@@ -199,21 +199,21 @@ class TimerService(DeliveryLoop):
         self._wheel = wheel
         self._slots: dict[int, OpenSlot] = {}
         self._ahead: dict[int, int] = {}
-        """Queue → number of the slot that waits in it and is not open yet."""
+        """Queue → the number of its next slot, which is not open yet."""
         self._active: set[int] = set()
-        """Queues in which something may wait; walked in sorted order."""
+        """The queues that may have pending messages. Visited in sorted order."""
         self._roll_ms = 0
-        """Before this time nothing in the far queue has to be moved."""
+        """The earliest time at which a message in the far queue must be rolled."""
         self._reads = ScatteredReads(self._store.log)
 
-    # --- what others ask
+    # --- hooks and queries
 
     @on_stored
     def touched(self, touched: Mapping[int, int]) -> None:
-        """Queues got messages: wake up when one of them is ours."""
+        """Wake the loop if one of the queues that received messages belongs to the timer topic."""
         if self._tid:
             for key in touched:
-                # A message for a slot that is not open yet changes nothing about the time of the next delivery.
+                # A message for a slot that is not open yet does not change the time of the next delivery.
                 if tid_of(key) == self._tid and not self._is_dormant(queue_of(key)):
                     self._active.add(queue_of(key))
                     self._wake.set()
@@ -222,7 +222,7 @@ class TimerService(DeliveryLoop):
         return queue in self._active and (queue in self._ahead or queue == FAR_QUEUE)
 
     def waiting(self) -> dict[int, tuple[int, int]]:
-        """Queue of the timer topic → (first offset not done, end), for those in which something waits."""
+        """Return the first unfinished offset and the end of each timer queue that has pending messages."""
         topic = self._state.topics.get(TIMER_TOPIC.encode())
         if topic is None:
             return {}
@@ -237,7 +237,7 @@ class TimerService(DeliveryLoop):
 
     @retains_log
     async def oldest_position(self) -> int | None:
-        """Position of the oldest message that waits: from here on the log is needed, on every replica."""
+        """Return the position of the oldest pending message, from which every replica must retain the log."""
         topic = self._state.topics.get(TIMER_TOPIC.encode())
         positions = [
             (await self._store.queues.units(key_of(topic.tid, queue), start, 1))[0]
@@ -272,7 +272,7 @@ class TimerService(DeliveryLoop):
         return (soonest - self._clock.wall_ms()) / 1000
 
     def _bounds(self, queue: int) -> tuple[int, int]:
-        """What waits in a queue, by the leader's view: what is on its way already does not."""
+        """Return a queue's range of pending offsets in the leader's view, which excludes deliveries in flight."""
         key, queues = key_of(self._tid, queue), self._store.queues
         done = self._admission.view.tables.timers.done(queue)
         return max(done.start, queues.first_offset(key)), queues.next_offset(key)
@@ -280,7 +280,7 @@ class TimerService(DeliveryLoop):
     # --- one slot
 
     async def _serve(self, queue: int, start: int) -> int:
-        """Deliver what is due of one queue; when to look at it again, in wall-clock milliseconds."""
+        """Deliver one queue's due messages. Return when to check it again, in wall-clock milliseconds."""
         now = self._clock.wall_ms()
         slot = self._slots.get(queue)
         if slot is None:
@@ -309,7 +309,7 @@ class TimerService(DeliveryLoop):
                 return until
 
     async def _catch_up(self, queue: int, slot: OpenSlot) -> None:
-        """Wait until everything that was admitted up to now is dispatched, so that the slot is complete."""
+        """Wait until everything admitted so far is dispatched, so that the slot is complete."""
         self._admission.log_time()
         key = key_of(self._tid, queue)
         end = self._admission.view.next_offset(key)
@@ -322,7 +322,7 @@ class TimerService(DeliveryLoop):
         while not slot.full and slot.seen < self._store.queues.next_offset(key):
             units = await self._units(queue, slot.seen, UNITS)
             if not units:
-                # Gone: nothing that waits is ever removed, so this range was never dispatched here.
+                # Pending messages are never deleted, so this missing range was never dispatched on this replica.
                 slot.skip_to(max(slot.seen + 1, self._store.queues.first_offset(key)))
                 continue
             slot.add(units)
@@ -335,7 +335,7 @@ class TimerService(DeliveryLoop):
             return ()
 
     async def _deliver(self, queue: int, slot: OpenSlot, until: int) -> bool:
-        """Deliver the next ones; False when it has to wait for room."""
+        """Deliver the next batch. Return False if the log is busy."""
         await self._replicator.capacity()
         places = slot.take(until, BATCH_MAX, self._copier.batch_bytes)
         records = await self._read(queue, slot, [offset for _, offset in places])
@@ -344,7 +344,7 @@ class TimerService(DeliveryLoop):
         now = self._clock.wall_ms()
         waiting = [record for record in records if not skipped or record.queue_offset not in skipped]
         due, offset = places[-1]
-        # With the last one everything seen is done: nothing of it is held back from retention until the slot is over.
+        # After the last message, mark everything seen as done, so that retention need not wait for the slot to end.
         done = TimerDone(queue, slot.first if len(slot) else slot.seen, due, offset, tuple(skipped))
         count = self._put(waiting, partial(self._real, now), [done])
         if count is None:
@@ -356,13 +356,13 @@ class TimerService(DeliveryLoop):
         return True
 
     async def _read(self, queue: int, slot: OpenSlot, offsets: Sequence[int]) -> list[Record]:
-        """The records at these offsets, in that order. Raises `OSError`."""
+        """Return the records at these offsets, in the given order. Raises `OSError`."""
         found: dict[int, Record] = {}
         for position, size in slot.extents(offsets):
             try:
                 data = await self._reads.read(position, size)
             except LookupError:
-                log.error("timed message cannot be read", extra={"queue": queue, "position": position})
+                log.error("cannot read a timed message", extra={"queue": queue, "position": position})
             except EntryDamaged as error:
                 raise OSError(errno.EIO, str(error)) from error
             else:
@@ -370,7 +370,7 @@ class TimerService(DeliveryLoop):
         return [found[offset] for offset in offsets if offset in found]
 
     def _finish(self, queue: int, slot: OpenSlot) -> None:
-        """The slot's time is over and everything in it is delivered."""
+        """Close a slot whose time has passed and whose messages are all delivered."""
         start = self._admission.view.tables.timers.done(queue).start
         if start >= slot.seen or self._log([TimerDone(queue, slot.seen, 0, 0)]):
             del self._slots[queue]
@@ -379,7 +379,7 @@ class TimerService(DeliveryLoop):
     # --- the far queue
 
     async def _roll(self, start: int, end: int) -> int:
-        """Place anew what has been far for long enough; when to look again, in wall-clock milliseconds."""
+        """Roll the messages that have spent `roll_ms` in the far queue. Return when to check again (wall clock)."""
         key = key_of(self._tid, FAR_QUEUE)
         while start < end:
             await self._replicator.capacity()
@@ -408,29 +408,30 @@ class TimerService(DeliveryLoop):
         return self._with_topic(real_timed(record, now), record)
 
     def _moved(self, now: int, record: Record) -> PutMessage | None:
-        # Behind the log's time, so that no cursor is at or above it; late by a clock's skew at most.
+        # Roll only if it is due after the log time, so that no cursor has reached it. The error is at most the clock
+        # skew.
         due = due_of(record) <= max(now, self._admission.log_time())
-        if due or self._admission.view.tables.topics.is_orphan(record):  # a copy would belong to the successor
+        if due or self._admission.view.tables.topics.is_orphan(record):  # a copy would belong to a recreated topic
             return self._real(now, record)
         return rolled(record, now, self._wheel)
 
 
 LIST_MAX = 1_000
 SCAN_MAX = 20_000
-"""Records read for one page, however few of them are wanted."""
+"""The maximum number of records read for one page, however few of them match."""
 READ_COUNT = 256
 READ_BYTES = 1 << 20
 CANDIDATES_MAX = 1_024
 SHORT_SLOT = 2_048
 SAME_DUE_MAX = 16
-"""Up to these numbers of index units and of records, searching a slot is cheaper than searching the key index."""
+"""Up to these numbers of index units and records, searching a slot is cheaper than searching the key index."""
 CANCELS_MAX = 256
-"""Sends that cancel and wait for their look-up."""
+"""The maximum number of cancelling sends that wait for their lookup."""
 FOREVER_MS = 1 << 62
 
 
 class TimerProcessor(Feature):
-    """Recalls and lists timed messages of one replica group. Register it for a ready leader."""
+    """Recalls and lists the timed messages of one replica group. Requires a ready leader."""
 
     def __init__(self, replica: ReplicaContext, timer: TimerService) -> None:
         super().__init__(replica)
@@ -441,47 +442,47 @@ class TimerProcessor(Feature):
 
     @route(RequestCode.RECALL_MESSAGE, pool="client", right=SEND)
     async def recall(self, request: Request) -> bytes | None:
-        """Code 370. The admission answers. Raises `Refused`."""
+        """Recall a pending timed message. The admission sends the response. Raises `Refused`."""
         header = RecallHeader.from_ext(request.ext)
         if not self._config.recall:
-            raise Refused(ResponseCode.NO_PERMISSION, "recalling messages is switched off (recallMessageEnable)")
+            raise Refused(ResponseCode.NO_PERMISSION, "recalling messages is disabled (recallMessageEnable)")
         try:
             topic, broker_name, due, unique = read_handle(header.recall_handle)
         except (ValueError, binascii.Error) as error:
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,
-                f"the recall handle cannot be read ({error}): use it as a send returned it",
+                f"invalid recall handle ({error}): pass it exactly as the send returned it",
             ) from None
         if topic != header.topic or broker_name != self._config.broker_name:
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,
-                f"the recall handle is of topic {topic} at {broker_name}, not of {header.topic} here",
+                f"the recall handle is for topic {topic} on {broker_name}, not for {header.topic} on this broker",
             )
-        await self._admission.settle()  # what was acknowledged a moment ago is in the index then
-        for _ in range(2):  # the far queue may be moving it just now
+        await self._admission.settle()  # so that a message that was just acknowledged is in the index
+        for _ in range(2):  # it may be in the middle of being rolled
             if (record := await self._find(topic, unique, due)) is not None:
                 self._cancel(request, record, unique)
                 return None
             await self._admission.settle()
         raise Refused(
             ResponseCode.ILLEGAL_OPERATION,
-            f"message {unique} does not wait: it was delivered, recalled, or never was here",
+            f"message {unique} is not pending: it was delivered or recalled, or was never stored on this broker",
         )
 
     async def _find(self, topic: str, unique: str, due_ms: int) -> Record | None:
-        """The waiting message with this id; of several, the one with this due time.
+        """Return the pending message with this id. If there are several, prefer the one with this due time.
 
-        The cheapest search comes first: a short slot, the newest hit in the key index, all of its hits. A long slot is
-        scanned only if the key index is unreadable or has more hits than it returns.
+        The searches run from cheapest to most expensive: a short slot, the newest hit in the key index, then all its
+        hits. A long slot is scanned only if the key index is unreadable or has more hits than it returns.
         """
         if sum(end - start for _, start, end in self._queues_of(due_ms)) <= SHORT_SLOT:
             positions = await self._due_at(due_ms)
             if len(positions) <= SAME_DUE_MAX and (record := await self._waiting(positions, topic, unique)):
                 return record
         try:
-            if record := await self._waiting(await self._filed(unique, 1), topic, unique, due_ms):
+            if record := await self._waiting(await self._positions_by_key(unique, 1), topic, unique, due_ms):
                 return record
-            positions = await self._filed(unique)
+            positions = await self._positions_by_key(unique)
         except OSError:
             if record := await self._waiting(await self._due_at(due_ms), topic, unique):
                 return record
@@ -492,14 +493,15 @@ class TimerProcessor(Feature):
     def _cancel(self, request: Request, record: Record, unique: str) -> None:
         if len(self._state.timers.cancelled) >= CANCELLED_MAX:
             raise Refused(
-                ResponseCode.SYSTEM_BUSY, f"{CANCELLED_MAX} recalled messages wait for their time: try again later"
+                ResponseCode.SYSTEM_BUSY,
+                f"too many recalled messages have not reached their due time (limit {CANCELLED_MAX}): try again later",
             )
         response = request.later(request.success(RecallResponse(msg_id=unique).to_ext()))
         self._admission.put_batch([], response, ops=[TimerCancel(record.queue_id, record.queue_offset)])
         self._counters.timers_recalled += 1
 
     def _queues_of(self, due_ms: int) -> list[tuple[int, int, int]]:
-        """Key, first waiting offset and end of the queues that may hold a message with this due time."""
+        """Return the key, first pending offset and end of each queue that may hold a message with this due time."""
         info, queues = self._state.topics.get(TIMER_TOPIC.encode()), self._store.queues
         if info is None or due_ms <= 0:
             return []
@@ -510,7 +512,7 @@ class TimerProcessor(Feature):
         ]
 
     async def _due_at(self, due_ms: int) -> list[int]:
-        """Log positions of what waits for exactly this time: in its slot, or far from it."""
+        """Return the log positions of the messages with exactly this due time, in its slot or in the far queue."""
         found: list[int] = []
         for key, at, _ in self._queues_of(due_ms):
             with suppress(LookupError, StoreError, OSError):
@@ -521,8 +523,8 @@ class TimerProcessor(Feature):
                     await trio.lowlevel.checkpoint()
         return found
 
-    async def _filed(self, unique: str, limit: int = CANDIDATES_MAX) -> list[int]:
-        """Log positions of what may have this id, newest first."""
+    async def _positions_by_key(self, unique: str, limit: int = CANDIDATES_MAX) -> list[int]:
+        """Return the log positions of the messages that may have this id, newest first."""
         info = self._state.topics.get(TIMER_TOPIC.encode())
         if info is None:
             return []
@@ -531,7 +533,7 @@ class TimerProcessor(Feature):
     async def _waiting(
         self, positions: Sequence[int], topic: str, unique: str, due_ms: int | None = None
     ) -> Record | None:
-        """The one of these that has the id, is for this topic, and waits; with `due_ms`, for that time."""
+        """Return the pending message at these positions that has this id and topic and, if given, this due time."""
         for position in positions:
             record = await self._record_at(position)
             if (
@@ -546,22 +548,22 @@ class TimerProcessor(Feature):
         return None
 
     async def _record_at(self, position: int) -> Record | None:
-        """The timed message that an index names; None if it is deleted, or the hit was another message's."""
+        """Return the timed message at an indexed position, or None if it was deleted or is not a timed message."""
         await trio.lowlevel.checkpoint()
         try:
             record = unpack_record(await self._store.read_record(position))
         except TierError as error:
-            raise Refused(ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}") from None
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"cannot read the message: {error}") from None
         except (RecordError, StoreError, OSError):
             return None
         return record if record.topic == TIMER_TOPIC.encode() else None
 
-    # --- a send that cancels
+    # --- cancelling by send
 
     def cancel_by_send(self, topic: str, key: str, response: Response) -> None:
-        """A send with TIMER_DEL_UNIQKEY: the older way to cancel. `key` is the unique id, or `topic+id`.
+        """Queue a send with TIMER_DEL_UNIQKEY, the older way to cancel. `key` is the unique id or `topic+id`.
 
-        Answered by `run`: like a send that was stored, at the place of the cancelled message. Raises `Overloaded`.
+        `run` responds as if the send had been stored at the location of the cancelled message. Raises `Overloaded`.
         """
         try:
             self._cancels_in.send_nowait((topic, key.removeprefix(f"{topic}+"), response))
@@ -570,7 +572,7 @@ class TimerProcessor(Feature):
 
     @background_task
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Serve `cancel_by_send` until cancelled, one after the other."""
+        """Serve `cancel_by_send` requests one at a time, until cancelled."""
         task_status.started()
         async for topic, unique, response in self._cancels_out:
             try:
@@ -581,10 +583,10 @@ class TimerProcessor(Feature):
 
     async def _cancel_sent(self, topic: str, unique: str, response: Response) -> None:
         await self._admission.settle()
-        record = await self._waiting(await self._filed(unique), topic, unique)
+        record = await self._waiting(await self._positions_by_key(unique), topic, unique)
         if record is None:
             raise Refused(
-                ResponseCode.MESSAGE_ILLEGAL, f"TIMER_DEL_UNIQKEY: message {unique} of {topic} does not wait (any more)"
+                ResponseCode.MESSAGE_ILLEGAL, f"TIMER_DEL_UNIQKEY: message {unique} of topic {topic} is not pending"
             )
         place = record.queue_id, record.queue_offset
         response.ok_frame = self._admission.leader_term.responses.stored(response, ((*place, record.position),))
@@ -595,7 +597,7 @@ class TimerProcessor(Feature):
 
     @route(RequestCode.LIST_TIMERS, pool="query", right=READ)
     async def list_waiting(self, request: Request) -> bytes:
-        """Code 9020: what waits, in pages. A page may be empty and yet have a next one."""
+        """List the pending timed messages in pages. Even an empty page may have a next one."""
         header = ListTimersHeader.from_ext(request.ext)
         await self._replicator.barrier()
         if header.key:
@@ -603,7 +605,7 @@ class TimerProcessor(Feature):
             for timed in await self._with_key(header.key):
                 if self._access.sees(request, TOPIC, timed.topic, (SUB,)):
                     keyed.append(timed)
-                elif self._access.sees(request, TOPIC, timed.topic, (PUB,)):  # a sender learns only when it is due
+                elif self._access.sees(request, TOPIC, timed.topic, (PUB,)):  # a producer may see only the due time
                     keyed.append(TimedMessage(topic=timed.topic, queueId=timed.queueId, dueMs=timed.dueMs))
             return request.success(ListTimersResponse().to_ext(), body=TimerList(messages=keyed).to_json())
         info = self._state.topics.get(TIMER_TOPIC.encode())
@@ -637,9 +639,9 @@ class TimerProcessor(Feature):
         return request.success(ListTimersResponse(next=following).to_ext(), body=body)
 
     async def _with_key(self, key: str) -> list[TimedMessage]:
-        """The waiting ones among the newest messages with this key or unique id."""
+        """Return the pending messages among the newest ones with this key or unique id."""
         found: list[TimedMessage] = []
-        for position in await self._filed(key):
+        for position in await self._positions_by_key(key):
             record = await self._record_at(position)
             shown = None if record is None else self._shown(record, "")
             if shown is not None and key in (shown.msgId, *shown.keys.split(" ")):
@@ -647,13 +649,16 @@ class TimerProcessor(Feature):
         return found
 
     def _cursor(self, after: str) -> tuple[int, int, int]:
-        """First queue of the whole walk, queue and offset to go on at."""
+        """Parse a page cursor into the listing's first queue, and the queue and offset to continue at."""
         if not after:
             first = 1 + slot_of(self._clock.wall_ms()) % SLOTS
             return first, first, 0
         parts = after.split(":")
         if len(parts) != 3 or not all(part.isdigit() and len(part) < 19 for part in parts) or int(parts[0]) > SLOTS:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"after={after[:40]!r}: use `next` of the answer before")
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER,
+                f"invalid cursor after={after[:40]!r}: use `next` from the previous response",
+            )
         return int(parts[0]), int(parts[1]), int(parts[2])
 
     async def _read(self, key: int, offset: int) -> list[Record]:
@@ -686,6 +691,6 @@ class TimerProcessor(Feature):
 
 
 def _order(first: int, at: int) -> Iterator[int]:
-    """Queues from `at` on: once round the wheel from `first`, then the far queue."""
+    """Return the queues from `at` on, in listing order: once around the wheel from `first`, then the far queue."""
     walk = [1 + (first - 1 + step) % SLOTS for step in range(SLOTS)] + [FAR_QUEUE]
     return iter(walk[walk.index(at) :] if at in walk else ())

@@ -1,31 +1,29 @@
-"""Transactions: half messages, their end (37), checks with their producers (39), resuming checks (323), and the list of
-what is undecided (9022).
+"""Transactions: half messages, commit and rollback, checks with producers, and the list of open transactions.
 
-A half message is stored as a plain message of the half topic that remembers where it goes, so no consumer can get it.
-Committing makes a second record in its real topic with the same content, which does not say any more where it goes. The
-functions that make these records are pure.
+A half message is stored as a plain message in the half topic, out of reach of consumers, with properties that name its
+real topic and queue. Committing writes a second record to the real topic, with the same content but without those
+properties. The functions that build these records are pure.
 
-**The end** (`TransactionProcessor`). A commit is one entry: the message in its real topic, and op 17, which ends the
-half message. So it is visible or not, whoever leads next. Decisions are remembered (`broker.metadata.transactions`):
-the same request again, after a lost answer, gets the same answer; a contradicting one is refused by name of what was
-decided. Reading the half message is the only thing that waits, and only if it has left the cache. Whether it is still
-open is looked up after that, in one step with placing the entry, in the leader's view: two requests that race cannot
-both win.
+**Ending** (`TransactionProcessor`). A commit is one entry with both the message in its real topic and op 17, which ends
+the half message, so it is atomic across failovers. Decisions are recorded (`broker.metadata.transactions`). A retry
+after a lost response gets the same response, and a conflicting request gets an error that names the earlier decision.
+The only wait is for reading a half message that has left the cache. After that, checking in the leader's view that it
+is still open and adding the entry are one step, so two racing requests cannot both succeed.
 
-**Checks** (`TransactionChecks`) ask the producers of half messages that stay undecided, and give up in the end. One
-task of the ready leader does it for all of them, and visits only those that are due (`check_schedule.py`).
-Being asked is logged (op 18), so a failover does not begin to count anew;
-only asking a live producer counts, at whichever replica it is connected. After `transactionCheckMax` checks, or when it
-is older than the log is kept, a half message is moved to TRANS_CHECK_MAX_TIME_TOPIC, in one entry with its end: an
-operator can look at it there and resume the checks (code 323).
+**Checks** (`TransactionChecks`) query the producers of half messages that stay undecided, and eventually give up. One
+task on the ready leader handles all of them, and visits only those that are due (`check_schedule.py`). Each check is
+logged (op 18), so the count survives a failover. A check counts only if it is sent to a live producer, which may be
+connected to any replica. After `transactionCheckMax` checks, or when it is older than the retention time, a half
+message is moved to TRANS_CHECK_MAX_TIME_TOPIC and ended in the same entry. An operator can inspect it there and resume
+the checks.
 
-A producer answers one question after the other, and may fall far behind. While its answers are about half messages that
-were there before a question was put, it may not have come to that question: asking again would only lengthen its queue,
-and use up the checks of a transaction that it is going to commit. So the next check then waits until the group has been
-silent for one interval per check.
+A producer handles checks one at a time and may fall far behind. While it is still responding about half messages that
+were stored before a given check was sent, it may not have reached that check. Repeating the check would only lengthen
+its backlog, and use up the checks of a transaction that it is going to commit. In that case, the next check waits until
+the producer group has been silent for one interval per check already sent.
 
-RocketMQ appends a checked half message anew to move its queue on; here the table says what is open, so it stays where
-it is and END_TRANSACTION finds it by the same offsets for ever.
+RocketMQ appends a half message again when it checks it, to advance its queue. Here a table tracks the open
+transactions, so a half message stays in place and END_TRANSACTION always finds it at the same offsets.
 """
 
 from __future__ import annotations
@@ -83,43 +81,43 @@ log = logging.getLogger(__name__)
 
 HALF_TOPIC = "RMQ_SYS_TRANS_HALF_TOPIC"
 OP_TOPIC = "RMQ_SYS_TRANS_OP_HALF_TOPIC"
-"""RocketMQ's second queue of marks. It exists for tools that look for it and stays empty: ends are ops of the log."""
+"""RocketMQ's topic of end markers. It exists for tools that expect it, and stays empty because ends are log ops."""
 GIVEN_UP_TOPIC = "TRANS_CHECK_MAX_TIME_TOPIC"
 IMMUNITY = "CHECK_IMMUNITY_TIME_IN_SECONDS"
 CHECK_TIMES = "TRANSACTION_CHECK_TIMES"
 NOWHERE_S = 5.0
-"""A producer group without a live member is looked for at the other replicas at most so often."""
+"""The minimum interval between searches of the other replicas for a producer group that has no live member."""
 IMMUNITY_S_MAX = 3 * 86_400
-"""The log is kept from the oldest undecided half message on, so nobody may ask for silence longer than this."""
+"""The longest check immunity. It is limited because the log is retained from the oldest undecided half message."""
 
 SLICE = 4096
-"""Half messages looked at before others get their turn."""
+"""The number of half messages to schedule before yielding to other tasks."""
 BATCH = 256
-"""Half messages asked about, or given up, in one entry."""
+"""The maximum number of half messages checked or given up in one entry."""
 COMMITS_MAX = 32
 COMMIT_BYTES_MAX = 128 << 10
-"""Commits that are stored together, and the largest half message among them: all must fit one entry."""
+"""Limits on the number and size of commits that are stored together, so that all fit in one entry."""
 RETRIED_MAX = 32
-"""Producer groups without a member here that one pass tries again."""
+"""The maximum number of producer groups without a local member that one pass retries."""
 LISTED_MAX = 100
-"""Undecided transactions that operators are told; each is read from the log."""
+"""The maximum number of undecided transactions listed for operators. Each is read from the log."""
 CHECKED_ID_BYTES_MAX = 4096
-"""A check request has the id twice in its header, where JSON may take six bytes for each."""
+"""The longest id that fits a check request, whose header has it twice at up to six bytes of JSON per byte."""
 TICK_MAX_S = 5.0
 TICK_MIN_S = 0.05
 
-_WORDS = {End.COMMIT: "committed", End.ROLLBACK: "rolled back", End.GIVEN_UP: f"given up (see {GIVEN_UP_TOPIC})"}
+_OUTCOMES = {End.COMMIT: "committed", End.ROLLBACK: "rolled back", End.GIVEN_UP: f"given up (see {GIVEN_UP_TOPIC})"}
 
 
 class Deferral(Feature):
-    """The last step of the produce pipeline, for messages that are not to be visible at once."""
+    """The last step of the produce pipeline, for messages that must not be visible immediately."""
 
     def __init__(self, replica: ReplicaContext, delays: DelayRouter) -> None:
         super().__init__(replica)
         self._delays = delays
 
     def defer(self, message: PutMessage, found: dict[str, str]) -> None:
-        """Turn the message into a half or a delayed one, if its properties (`found`) say so. Raises `Refused`."""
+        """Turn the message into a half or delayed message if its properties, `found`, request it. Raises `Refused`."""
         if found.get("TRAN_MSG", "").lower() == "true" and not (message.reconsume_times and found.get("DELAY")):
             self._check_transactions()
             halve(message, found, self._delays.queue_of(message))
@@ -130,23 +128,24 @@ class Deferral(Feature):
         if self._config.reject_transactions:
             raise Refused(
                 ResponseCode.NO_PERMISSION,
-                f"the broker {self._config.broker_name} takes no transactional messages (rejectTransactionMessage)",
+                f"broker {self._config.broker_name} does not accept transactional messages (rejectTransactionMessage)",
             )
         open_halves = len(self._state.transactions.open)
         if open_halves >= OPEN_MAX:
             raise Refused(
                 ResponseCode.SYSTEM_BUSY,
-                f"{open_halves} transactions of this group are undecided, the limit: end some of them first",
+                f"this replica group has reached its limit with {open_halves} undecided transactions: commit or "
+                "roll back some first",
             )
         if self._admission.view.topic(HALF_TOPIC.encode()) is None:
-            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "this group is being formed: try again in a moment")
+            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, "this replica group is still initializing: try again")
 
 
 def halve(message: PutMessage, found: dict[str, str], queue: int) -> None:
     """Turn `message`, whose properties are `found`, into a half message for `queue` of its topic. Raises `Refused`."""
     if not found.get(properties.PGROUP):
         if "\x02" in message.producer_group:
-            raise Refused(ResponseCode.MESSAGE_ILLEGAL, "the name of the producer group contains the character 0x02")
+            raise Refused(ResponseCode.MESSAGE_ILLEGAL, "the producer group name contains the character 0x02")
         group = message.producer_group.encode(errors="replace")
         message.properties = properties.updated(message.properties, {b"PGROUP": group})
     immunity_ms = _immunity_ms(found.get(IMMUNITY, ""))
@@ -157,20 +156,20 @@ def halve(message: PutMessage, found: dict[str, str], queue: int) -> None:
 
 
 def _immunity_ms(text: str) -> int:
-    """0: the broker's own time, which −1 asks for too."""
+    """Parse a check immunity time. Return 0, meaning the broker's default, if it is empty or -1."""
     if text in ("", "-1"):
         return 0
     seconds = int(text) if text.isascii() and text.isdigit() and len(text) < 10 else -1
     if not 0 <= seconds <= IMMUNITY_S_MAX:
         raise Refused(
             ResponseCode.MESSAGE_ILLEGAL,
-            f"{IMMUNITY}={text[:20]!r}: whole seconds from 0 to {IMMUNITY_S_MAX} are allowed",
+            f"{IMMUNITY} must be a whole number of seconds from 0 to {IMMUNITY_S_MAX}, got {text[:20]!r}",
         )
     return seconds * 1000
 
 
 def committed(half: Record) -> PutMessage | None:
-    """The message that a half message becomes, visible in its real topic. None: it does not say where."""
+    """Return the message that a half message becomes in its real topic, or None if it names no real topic."""
     topic = properties.get(half.properties, b"REAL_TOPIC")
     queue = properties.get(half.properties, b"REAL_QID")
     if not topic:
@@ -178,14 +177,14 @@ def committed(half: Record) -> PutMessage | None:
     message = copy_of(half)
     message.topic = topic
     message.queue_id = int(queue) if queue and queue.isdigit() else 0
-    message.properties = properties.without(half.properties, *properties.PLACE)  # a delay that it asks for begins now
+    message.properties = properties.without(half.properties, *properties.PLACE)  # any delay starts now
     message.sys_flag = message.sys_flag & ~TRANSACTION_MASK | TRANSACTION_COMMIT
     message.prepared_offset = half.position
     return message
 
 
 def given_up(half: Record, checks: int) -> PutMessage:
-    """The copy for operators of a half message that nobody could decide."""
+    """Return the copy, kept for operators, of a half message that no producer decided."""
     message = copy_of(half)
     message.topic, message.queue_id = GIVEN_UP_TOPIC.encode(), 0
     message.properties = properties.annotated(message.properties, {CHECK_TIMES.encode(): b"%d" % checks})
@@ -193,7 +192,7 @@ def given_up(half: Record, checks: int) -> PutMessage:
 
 
 def shown(half: Record) -> bytes:
-    """The half message as its producer is asked about it: topic and queue are the real ones, the rest as stored."""
+    """Encode a half message for a check request, with its real topic and queue and everything else as stored."""
     topic = properties.get(half.properties, b"REAL_TOPIC") or half.topic
     queue = properties.get(half.properties, b"REAL_QID")
     return pack_record(
@@ -223,18 +222,18 @@ def _producer_group(record: Record) -> str:
 
 
 class TransactionChecks(Feature):
-    """Asks and gives up, while this replica is the ready leader."""
+    """Checks undecided transactions with their producers, and gives up on them. Runs on the ready leader."""
 
     def __init__(self, replica: ReplicaContext, reach: ClientReach) -> None:
         super().__init__(replica)
         self._reach = reach
         self._schedule = CheckSchedule()
         self._newest = -1
-        """Offset of the newest half message that the schedule has been given."""
+        """The offset of the newest half message in the schedule."""
         self._nowhere: dict[Audience, float] = {}
-        """Audience without an authorised member at any replica → when to look again. In the order of those times."""
+        """Audience with no authorised member at any replica → when to search again. Ordered by that time."""
         self._responded: dict[str, tuple[int, int]] = {}
-        """Producer group → when the half message of its last answer was stored, and when that answer came."""
+        """Producer group → the store time of the half message that it last responded about, and when it responded."""
         self._opaque = 0
         self._turn = 0
         self._tick_s = min(
@@ -247,7 +246,7 @@ class TransactionChecks(Feature):
 
     @leader_task
     async def run_term(self) -> None:
-        """Check until cancelled."""
+        """Run checks until cancelled."""
         self._schedule, self._newest = CheckSchedule(), -1
         while True:
             await trio.sleep(self._tick_s)
@@ -262,7 +261,7 @@ class TransactionChecks(Feature):
         schedule.prune(self._state.transactions.open)
         await self._schedule_new()
         for audience in schedule.audiences_to_retry(self._clients.producer_groups(), RETRIED_MAX):
-            count = 1  # the oldest shows whether anything has changed
+            count = 1  # probe with the oldest one first
             while (offsets := schedule.take_parked(audience, count)) and await self._visit(offsets, now):
                 count = min(2 * count, BATCH)
         while offsets := schedule.take_due(now, BATCH):
@@ -284,11 +283,11 @@ class TransactionChecks(Feature):
         return half.begun_ms + (half.immunity_ms or self._config.transaction_timeout_ms)
 
     def responded(self, group: str, half: Record) -> None:
-        """A producer has answered a question about this half message, perhaps not for the first time."""
+        """Record a producer's response to a check of this half message. It may be a duplicate."""
         self._responded[group] = half.store_ms, self._clock.wall_ms()
 
     def _is_queued(self, group: str, half: OpenHalf, now: int) -> bool:
-        """May this producer group still be busy with questions that were put before the last one about `half`?"""
+        """Return whether the producer group may still be working on checks sent before the last check of `half`."""
         if not half.checks or group not in self._responded:
             return False
         stored_ms, responded_ms = self._responded[group]
@@ -296,9 +295,9 @@ class TransactionChecks(Feature):
         return stored_ms <= half.checked_ms and now - responded_ms < patience_ms
 
     async def _visit(self, offsets: Sequence[int], now: int) -> bool:
-        """Check these half messages or give them up, and put those that stay undecided back into the schedule.
+        """Check or give up these half messages, and reschedule those that stay undecided.
 
-        Returns False if one of them had to be parked.
+        Return False if any had to be parked because no producer was reachable.
         """
         await self._replicator.capacity()
         schedule, interval_ms = self._schedule, self._config.transaction_check_interval_ms
@@ -313,7 +312,7 @@ class TransactionChecks(Feature):
                 continue
             record = await self._read(half.position)
             if record is None:
-                schedule.add(offset, soon)  # unreadable now: a damaged range is repaired from a peer
+                schedule.add(offset, soon)  # unreadable for now, but a corrupt range is repaired from a peer
                 continue
             group = _producer_group(record)
             too_old = now - half.begun_ms > self._store.config.retention.reserved_ms
@@ -326,7 +325,7 @@ class TransactionChecks(Feature):
             else:
                 audiences.setdefault((group, _real_topic(record)), []).append(record)
                 continue
-            schedule.add(offset, soon)  # also after an end, whose entry may be lost
+            schedule.add(offset, soon)  # even if it was just ended, because that entry may be lost
         all_reached = True
         for audience, records in audiences.items():
             if await self._check(audience, records):
@@ -338,23 +337,23 @@ class TransactionChecks(Feature):
         return all_reached
 
     async def _check(self, audience: Audience, records: Sequence[Record]) -> bool:
-        """Send check requests to a producer at this replica, or else at another. False if there is none."""
-        if links := self._reach.producers(audience[0], self._question(records[0])):
+        """Send check requests to a producer at this replica, or else at another. Return False if there is none."""
+        if links := self._reach.producers(audience[0], self._check_request(records[0])):
             for record in self._count_checks(records):
-                self._turn += 1  # in turn, since any of them may be stuck
-                links[self._turn % len(links)].send(encode(self._question(record)))
+                self._turn += 1  # round robin, since any of them may be stuck
+                links[self._turn % len(links)].send(encode(self._check_request(record)))
             return True
         if audience in self._nowhere:
             return False
-        # Some clients stay connected to a replica that does not lead.
-        if await self._reach.notify_producer(audience[0], [self._question(record) for record in records]):
+        # Some clients stay connected to a follower.
+        if await self._reach.notify_producer(audience[0], [self._check_request(record) for record in records]):
             self._count_checks(records)
             return True
         self._nowhere[audience] = trio.current_time() + NOWHERE_S
         return False
 
     def _count_checks(self, records: Sequence[Record]) -> list[Record]:
-        """Log a check of those that are still undecided, and return them."""
+        """Log a check for each record that is still undecided, and return those records."""
         open_halves = self._admission.view.tables.transactions.open
         undecided = [record for record in records if record.queue_offset in open_halves]
         if undecided:
@@ -363,10 +362,10 @@ class TransactionChecks(Feature):
         return undecided
 
     def _can_check(self, record: Record) -> bool:
-        """Whether a check request can name this message: its id may be too long for a header."""
+        """Return whether the message's id fits in the header of a check request."""
         return len(properties.get(record.properties, b"UNIQ_KEY") or b"") <= CHECKED_ID_BYTES_MAX
 
-    def _question(self, record: Record) -> Command:
+    def _check_request(self, record: Record) -> Command:
         self._opaque += 1
         unique = (properties.get(record.properties, b"UNIQ_KEY") or b"").decode(errors="replace")
         header = CheckTransactionHeader(
@@ -393,20 +392,20 @@ class TransactionChecks(Feature):
             return None
 
     def _discard(self, offset: int) -> None:
-        """Roll back a half message whose topic was deleted. Producers of a successor must not be shown it."""
+        """Roll back a half message whose topic was deleted, so that producers of a recreated topic never see it."""
         if offset in self._admission.view.tables.transactions.open:
             self._admission.put_ops([HalfEnd(offset, End.ROLLBACK)])
 
     def _give_up(self, offset: int, half: OpenHalf, record: Record) -> None:
         if offset not in self._admission.view.tables.transactions.open:
-            return  # ended a moment ago, not applied yet
+            return  # just ended, but not applied yet
         self._admission.put_batch(
             [given_up(record, half.checks)],
             mark=lambda queue, queue_offset, position: HalfEnd(offset, End.GIVEN_UP, queue, queue_offset, position),
         )
         self._counters.transactions_given_up += 1
         log.warning(
-            "transaction given up: its producer group did not decide it",
+            "gave up on a transaction that its producer group did not commit or roll back",
             extra={
                 "group": (properties.get(record.properties, b"PGROUP") or b"").decode(errors="replace"),
                 "checks": half.checks,
@@ -416,12 +415,12 @@ class TransactionChecks(Feature):
 
     @retains_log
     async def oldest_position(self) -> int | None:
-        """From here on the log is needed, on every replica."""
+        """Return the log position from which every replica must retain the log."""
         return self._state.transactions.oldest_position()
 
 
 class _Commit(Struct):
-    """A commit that is accepted and not stored yet."""
+    """A commit that has been accepted but not stored yet."""
 
     message: PutMessage
     request: Request
@@ -430,47 +429,47 @@ class _Commit(Struct):
 
 
 class TransactionProcessor(Feature):
-    """Ends transactions. Register it for a ready leader."""
+    """Commits and rolls back transactions. Requires a ready leader."""
 
-    def __init__(self, replica: ReplicaContext, placing: DelayRouter, checks: TransactionChecks) -> None:
+    def __init__(self, replica: ReplicaContext, delays: DelayRouter, checks: TransactionChecks) -> None:
         super().__init__(replica)
-        self._placing = placing
+        self._delays = delays
         self._checks = checks
         self._commits: dict[int, _Commit] = {}
-        """Half offset → message, request and topic of an accepted commit. Empty at every `await`."""
+        """The accepted commits, by the offset of their half message. Empty at every `await`."""
 
     @route(RequestCode.END_TRANSACTION, pool="client", right=LOGIN)
     async def end(self, request: Request) -> bytes | None:
-        """Code 37. The admission answers. Raises `Refused`."""
+        """Commit or roll back a transaction. The admission sends the response. Raises `Refused`."""
         header = EndTransactionHeader.from_ext(request.ext)
         if header.commit_or_rollback == 0:
-            return request.success()  # "unknown": the half message stays, its producer is asked again
+            return request.success()  # "unknown": keep the half message and check it again later
         if header.commit_or_rollback not in (End.COMMIT, End.ROLLBACK):
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"commitOrRollback {header.commit_or_rollback} is none of 0 (unknown), 8 (commit), 12 (rollback)",
+                f"commitOrRollback must be 0 (unknown), 8 (commit) or 12 (rollback), got {header.commit_or_rollback}",
             )
         end = End(header.commit_or_rollback)
         half = await self._half(header)
         self._accept(half, header, request)
         ended = self._admission.view.tables.transactions.ended.get(half.queue_offset)
         if ended is not None:
-            await (
-                self._admission.settle()
-            )  # the first request may still be on its way: nothing is told before it counts
+            await self._admission.settle()  # the first request may be in flight, so wait until its outcome is durable
             return self._again(request, ended, end)
         if half.queue_offset not in self._admission.view.tables.transactions.open:
             raise Refused(
-                ResponseCode.SYSTEM_ERROR, "this transaction ended long ago: look for its message in the real topic"
+                ResponseCode.SYSTEM_ERROR,
+                "this transaction ended too long ago for its outcome to be known: search its topic for the message",
             )
         (self._rollback if end is End.ROLLBACK else self._commit)(half, request)
         self._store_commits()
         return None
 
     def end_at_once(self, requests: Sequence[Request]) -> list[Request]:
-        """`end` for the requests of one read: their commits are stored together.
+        """Run `end` for the requests of one read, storing their commits together.
 
-        Returns the requests that have to wait or fail. Nothing was done for them, and `end` finds the same error.
+        Return the requests that must wait or that fail. They have had no effect, and `end` raises the same error for
+        them.
         """
         left: list[Request] = []
         for at in range(0, len(requests), COMMITS_MAX):
@@ -511,7 +510,7 @@ class TransactionProcessor(Feature):
             self._checks.responded(header.producer_group, half)
 
     async def identify(self, position: int) -> tuple[str, tuple[str, ...]]:
-        """The real topic and the ids of the half message at a log position; no ids if there is none."""
+        """Return the real topic and the ids of the half message at a log position, or empty values if there is none."""
         half = await self._read(position)
         if half is None or half.topic != HALF_TOPIC.encode():
             return "", ()
@@ -520,12 +519,13 @@ class TransactionProcessor(Feature):
 
     async def _half(self, header: EndTransactionHeader) -> Record:
         if header.commit_log_offset >= self._replicator.visible():
-            await self._admission.settle()  # it is acknowledged on commit, and may not be dispatched here yet
+            await self._admission.settle()  # a half message is acknowledged on commit, possibly before it is dispatched
         record = await self._read(header.commit_log_offset)
         if record is None or record.topic != HALF_TOPIC.encode():
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"no half message at position {header.commit_log_offset}: it expired, or belongs to another group",
+                f"no half message at position {header.commit_log_offset}: it expired or belongs to another "
+                "replica group",
             )
         return record
 
@@ -535,7 +535,7 @@ class TransactionProcessor(Feature):
         try:
             return unpack_record(await self._store.read_record(position))
         except TierError as error:
-            raise Refused(ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}") from None
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"cannot read the message: {error}") from None
         except (RecordError, StoreError, OSError):
             return None
 
@@ -544,7 +544,7 @@ class TransactionProcessor(Feature):
         if group.decode(errors="replace") != header.producer_group:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"the producer group {header.producer_group!r} did not begin this transaction: it is of another group",
+                f"this transaction belongs to another producer group, not to {header.producer_group!r}",
             )
         if half.queue_offset != header.tran_state_table_offset:
             raise Refused(
@@ -558,15 +558,15 @@ class TransactionProcessor(Feature):
             if age_ms > int(immunity) * 1000:
                 raise Refused(
                     ResponseCode.ILLEGAL_OPERATION,
-                    f"the transaction is {age_ms / 1000:.0f} s old, beyond its {IMMUNITY} of {int(immunity)} s:"
-                    " only the answer to a check may end it now",
+                    f"the transaction is {age_ms / 1000:.0f} s old, past its {IMMUNITY} of {int(immunity)} s: "
+                    "only a response to a transaction check can end it now",
                 )
 
     def _again(self, request: Request, ended: Ended, end: End) -> bytes:
         if ended.end is not end:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"the transaction was {_WORDS[ended.end]} before: it cannot be {_WORDS[end]} any more",
+                f"the transaction was already {_OUTCOMES[ended.end]} and cannot be {_OUTCOMES[end]}",
             )
         if ended.queue_offset < 0:
             return request.success()
@@ -589,11 +589,12 @@ class TransactionProcessor(Feature):
         if message is None or view.topic(message.topic) is None or view.tables.topics.is_orphan(half):
             raise _topic_deleted(half)
         topic = message.topic.decode()
-        self._placing.place(message, properties.parse(message.properties))
+        self._delays.place(message, properties.parse(message.properties))
         if not addressed(message, view.topic):
             raise _topic_deleted(half)
         offset = half.queue_offset
-        if message.topic == TRANSIT_TOPIC.encode():  # the response names no place: another replica group assigns it
+        # another replica group assigns the offset, so the response has none
+        if message.topic == TRANSIT_TOPIC.encode():
             self._admission.put_batch([message], request.later(request.success()), ops=[HalfEnd(offset, End.COMMIT)])
             self._counters.add("transactions_committed", 1, topic)
             self._note_ended([half.store_ms])
@@ -602,7 +603,7 @@ class TransactionProcessor(Feature):
             self._commits[offset] = _Commit(message, request, topic, half.store_ms)
 
     def _store_commits(self) -> None:
-        """Store the accepted commits in one entry, or none of them. Raises as `Sends.put_each` does."""
+        """Store the accepted commits atomically in one entry. Raises the same errors as `Sends.put_each`."""
         commits, self._commits = self._commits.values(), {}
         if commits:
             self._admission.sends.put_each([(each.message, each.request.later()) for each in commits])
@@ -612,7 +613,7 @@ class TransactionProcessor(Feature):
 
     @route(RequestCode.LIST_TRANSACTIONS, pool="query", right=INSPECT)
     async def undecided(self, request: Request) -> bytes:
-        """Code 9022: how many transactions are undecided, and the oldest of them."""
+        """Return the number of undecided transactions, and list the oldest."""
         await self._replicator.barrier()
         open_halves = self._state.transactions.open
         oldest = []
@@ -634,7 +635,7 @@ class TransactionProcessor(Feature):
 
     @route(RequestCode.RESUME_CHECK_HALF_MESSAGE)
     async def resume(self, request: Request) -> bytes | None:
-        """Code 323: a half message, or its given-up copy, becomes a new half message that is checked from the start."""
+        """Store a half message, or its given-up copy, as a new half message whose checks start again."""
         header = ResumeCheckHeader.from_ext(request.ext)
         try:
             _, position = parse_offset_message_id(header.msg_id)
@@ -642,13 +643,13 @@ class TransactionProcessor(Feature):
             raise Refused(ResponseCode.SYSTEM_ERROR, str(error)) from None
         record = await self._read(position)
         if record is None or record.topic not in (HALF_TOPIC.encode(), GIVEN_UP_TOPIC.encode()):
-            raise Refused(ResponseCode.SYSTEM_ERROR, f"there is no half message at position {position}")
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"no half message at position {position}")
         open_halves = self._admission.view.tables.transactions.open
         if record.topic == HALF_TOPIC.encode() and record.queue_offset in open_halves:
             raise Refused(ResponseCode.SYSTEM_ERROR, "this half message is still being checked")
         if self._admission.view.tables.topics.is_orphan(record):
             raise _topic_deleted(record)
-        message = _afresh(record)
+        message = _as_new_half(record)
         self._admission.put_batch(
             [message],
             request.later(request.success()),
@@ -660,11 +661,11 @@ class TransactionProcessor(Feature):
 def _topic_deleted(half: Record) -> Refused:
     return Refused(
         ResponseCode.TOPIC_NOT_EXIST,
-        f"the topic of this transaction does not exist any more: {_real_topic(half) or 'none is named'}",
+        f"the topic of this transaction does not exist anymore: {_real_topic(half) or '(unnamed)'}",
     )
 
 
-def _afresh(record: Record) -> PutMessage:
+def _as_new_half(record: Record) -> PutMessage:
     message = copy_of(record)
     message.topic, message.queue_id = HALF_TOPIC.encode(), 0
     message.properties = properties.without(message.properties, b"TRANSACTION_CHECK_TIMES")

@@ -1,6 +1,6 @@
-"""Forwards delayed and transactional messages whose logical queue moved while they waited.
+"""Forwards delayed and transactional messages whose logical queue moved while they were pending.
 
-Such a message waits for its time or its commit in the replica group that accepted it, and then enters that group's
+Such a message stays in the replica group that accepted it until it is due or committed, and then enters that group's
 transit topic.
 """
 
@@ -39,10 +39,10 @@ _TRANSIT = TRANSIT_TOPIC.encode()
 
 
 class TransitForwarder(Feature):
-    """Sends what is in transit to the homes of its queues, one message after the other, and then trims it away.
+    """Sends the messages in the transit topic to the owners of their queues, one at a time, and then trims them.
 
-    It speaks as our producer does. Its id comes from the group and a message's number from its record, so the home
-    recognises a repeat by any later leader.
+    It acts like trimq's producer. The producer id is derived from the replica group's name and the sequence number from
+    the record, so the owner deduplicates a resend by any later leader.
     """
 
     def __init__(self, replica: ReplicaContext, peers: Peers) -> None:
@@ -64,7 +64,10 @@ class TransitForwarder(Feature):
         return self._admission.view.topic(_TRANSIT) is not None
 
     async def prepare(self) -> None:
-        """Before the first message waits for a logical queue, which older versions would drop. Raises `Refused`."""
+        """Raise the feature level and create the transit topic. Raises `Refused`.
+
+        Call this before the first message is deferred for a logical queue, because older versions would drop it.
+        """
         await self._peers.raise_level(LEVEL_4, "delayed and transactional messages in logical queues")
         if not self.prepared:
             await self._admission.apply(
@@ -72,7 +75,7 @@ class TransitForwarder(Feature):
             )
 
     def _waiting(self) -> tuple[int, range]:
-        """The key of the queue, and its offsets."""
+        """Return the key of the transit queue and the range of its offsets."""
         info = self._state.topics.get(_TRANSIT)
         if info is None:
             return 0, range(0)
@@ -81,14 +84,14 @@ class TransitForwarder(Feature):
 
     @retains_log
     async def oldest_position(self) -> int | None:
-        """From here on the log is needed, on every replica."""
+        """Return the log position from which every replica must retain the log."""
         key, offsets = self._waiting()
         return (await self._store.queues.units(key, offsets.start, 1))[0] if offsets else None
 
     @leader_task
     async def run_term(self) -> None:
-        """A term's service."""
-        tried = self._waiting()[1][:BATCH_MAX].stop  # below this offset an outcome may be unknown
+        """Forward messages for the duration of one leader term."""
+        tried = self._waiting()[1][:BATCH_MAX].stop  # messages below this offset may already have been sent
         logged = False
         while True:
             key, offsets = self._waiting()
@@ -102,7 +105,8 @@ class TransitForwarder(Feature):
                 for record in unpack_records(b"".join(found.parts)):
                     again, tried = record.queue_offset < tried, max(tried, record.queue_offset + 1)
                     if (poison := await self._try_to_bring(record, items, again=again)) is not None:
-                        # Applied before the next one is sent: after that, the home would take this one for stored.
+                        # Apply this before sending the next message. After that, the owner would treat this one as
+                        # already stored.
                         self._copier.quarantine(record, poison, [Trim(tid_of(key), [(0, record.queue_offset + 1)])])
                         await self._admission.settle()
                         break
@@ -111,14 +115,16 @@ class TransitForwarder(Feature):
                 logged = False
             except (Refused, ReplicatorError, StoreError, OSError) as error:
                 if not logged:
-                    log.warning("messages wait for the home of their queue, trying on", extra={"error": str(error)})
+                    log.warning(
+                        "cannot forward messages to the owner of their queue, retrying", extra={"error": str(error)}
+                    )
                 logged = True
                 await trio.sleep(AGAIN_S)
 
     async def _try_to_bring(
         self, record: Record, items: dict[tuple[str, int], tuple[str, str]], *, again: bool
     ) -> Exception | None:
-        """Returns the error if the message itself is at fault, and raises `Refused` if a retry may succeed."""
+        """Forward a message. Return the error if the message is at fault, or raise it if a retry may succeed."""
         try:
             await self._bring(record, items, again=again)
         except Refused as error:
@@ -132,14 +138,15 @@ class TransitForwarder(Feature):
         return None
 
     async def _bring(self, record: Record, items: dict[tuple[str, int], tuple[str, str]], *, again: bool) -> None:
-        """`items`: group and generation that a queue had last. Raises `Refused`."""
+        """Forward a message. `items` caches each queue's last known owner and generation. Raises `Refused`."""
         message = real_message(record)
         assert message is not None
         topic, queue = message.topic.decode(), message.queue_id
         if topic not in self._state.topics.logical or self._state.topics.is_orphan(record):
-            log.warning("delayed message dropped: its topic does not exist any more", extra={"topic": topic})
+            log.warning("dropped a delayed message because its topic was deleted", extra={"topic": topic})
             return
-        number = (record.store_ms << 16) + record.queue_offset  # rises also in a later group of the same name
+        # keeps increasing even if the replica group is recreated under the same name
+        number = (record.store_ms << 16) + record.queue_offset
         header = SendHeader(
             producer_group=TRANSIT_TOPIC,
             topic=topic,
@@ -160,15 +167,15 @@ class TransitForwarder(Feature):
         for _ in range(HOPS_MAX):
             group, generation = items.get((topic, queue), (routed, "-1"))
             ext = {**header.to_ext(), "generation": generation, "origin": host_text(message.born_host)}
-            # A binary header, since JSON's escapes may make the properties longer than a header may be.
+            # Use a binary header, because JSON escapes could push the properties over the header size limit.
             send = Command(code=Code.SEND_MESSAGE, ext=ext, body=bytes(message.body), serialize=SerializeType.ROCKETMQ)
             response = await self._owners.request(topic, group, send)
             if response.code in (
                 ResponseCode.SUCCESS,
                 ResponseCode.STALE_SEQUENCE,
-            ):  # stale: even a later one is stored
+            ):  # stale means that a later message is already stored
                 return
             if response.code != ResponseCode.NOT_LEADER_FOR_QUEUE:
-                raise Refused(response.code, f"{group} refuses a message of {topic}: {response.remark}")
+                raise Refused(response.code, f"{group} rejected a message for topic {topic}: {response.remark}")
             items[topic, queue] = response.ext["home"], response.ext["generation"]
-        raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of {topic} keeps moving")
+        raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of topic {topic} keeps moving")

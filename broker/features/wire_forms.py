@@ -1,4 +1,4 @@
-"""Conversions of topics and consumer groups between the log's form and the wire's."""
+"""Conversion of topics and consumer groups between their log and wire formats."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from trimq.wire.body.topic_config import TopicConfig
 __all__ = ["ATTRIBUTES", "data_version", "group_config", "group_scalars", "topic_config"]
 
 ATTRIBUTES = (PRIORITY_FACTOR, *GROUP_ATTRIBUTES)
-"""Of a consumer group."""
+"""The attributes of a consumer group."""
 
 
 def data_version(state: GroupState, replicator: Replicator, since: int | None = None) -> DataVersion:
-    """How new the topic table is: the term, the index of the last change of a topic, and a log time (now's)."""
+    """Return the topic table's version: the term, the index of the last topic change, and a log time (default: now)."""
     return DataVersion(
         counter=state.topics_changed,
         stateVersion=replicator.role.term,
@@ -63,7 +63,10 @@ def group_config(info: GroupInfo) -> SubscriptionGroupConfig:
 
 
 def group_scalars(config: SubscriptionGroupConfig, known: GroupInfo | None) -> dict[str, Scalar]:
-    """What the log keeps of a group's configuration: every known key, booleans as 0 or 1. What else it had stays."""
+    """Return a group's configuration as the log stores it: every known key, with booleans as 0 or 1.
+
+    Any other settings of the `known` group are preserved.
+    """
     kept = dict(known.settings) if known is not None else {}
     for change, value in config.attributes.items():
         name = change.lstrip("+-")

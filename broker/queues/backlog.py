@@ -1,13 +1,14 @@
 """The backlog: the messages that a subscription has yet to process.
 
-Lag, metrics, drains and the checks before a topic shrinks all come from `Backlog.of`. In each queue it is
+Lag, metrics, drains and the checks before a topic shrinks all use `Backlog.of`. In each queue, the backlog starts at
+the committed offset, or at the subscription's start if there is no offset. It excludes
 
-- the messages from the committed offset on, or from the subscription's start if there is no offset,
-- without those that retention deleted, that the filter drops, or that a pop consumer has acknowledged,
-- and without dead letters that the group has redriven one by one.
+- messages that retention deleted, that the filter drops, or that a pop consumer has acknowledged, and
+- dead letters that the group has redriven individually.
 
-A subscription's retries are the backlog of its retry topics, including those whose delay is not over. A member that
-pulls commits a single offset, so what it has finished past that offset still counts: it would be delivered again.
+A subscription's retries are the backlog of its retry topics, including retries that are still delayed. A member that
+pulls commits a single offset, so messages that it has finished past that offset still count, because they would be
+redelivered.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ if TYPE_CHECKING:
 __all__ = ["Backlog", "QueueBacklog", "Unprocessed"]
 
 STARTS_MAX: Final = 65_536
-"""Starts of pattern subscriptions that are cached."""
+"""The maximum number of cached start offsets of pattern subscriptions."""
 
 
 class QueueBacklog(NamedTuple):
@@ -44,24 +45,24 @@ class QueueBacklog(NamedTuple):
 
     queue: Queue
     offset: int
-    """The committed offset or the subscription's start, or a popped message before that; never one that is deleted."""
+    """The committed offset or subscription start, or an earlier popped message. Never a deleted message."""
     delivered: int
-    """The offset after the messages that were popped."""
+    """The offset after the popped messages."""
     end: int
     pending: int
-    """The messages to process, including those in flight and delayed retries."""
+    """The number of messages to process, including those in flight and delayed retries."""
     oldest: int
-    """The offset of the first of them that is in the queue; `end` if there is none."""
+    """The offset of the first pending message in the queue, or `end` if there is none."""
     leased: int
-    """Those of them that are popped and not acknowledged."""
+    """The number of pending messages that are popped but not acknowledged."""
 
 
 class Unprocessed(NamedTuple):
-    """The messages that would be lost with some queues."""
+    """The messages that would be lost if some queues were removed."""
 
     messages: int
     groups: frozenset[str]
-    """The consumer groups that are owed some; empty if no group subscribes."""
+    """The consumer groups that have yet to process some of them. Empty if no group subscribes."""
 
     @classmethod
     def total(cls, parts: Iterable[Unprocessed]) -> Unprocessed:
@@ -74,7 +75,7 @@ class Unprocessed(NamedTuple):
 
 
 class DelayedRetries(Protocol):
-    """The retries that wait for their time before they enter a retry topic."""
+    """The retries that are waiting out their delay before they enter a retry topic."""
 
     async def refresh(self) -> None: ...
 
@@ -101,12 +102,12 @@ class Backlog:
         self._pattern_starts: dict[tuple[int, int], int] = {}
 
     async def begin(self) -> ScanBudget:
-        """Start a request: returns the budget to pass to `of`."""
+        """Prepare for a request, and return the budget to pass to `of`."""
         await self._delayed.refresh()
         return ScanBudget()
 
     def topics(self, group: GroupInfo) -> list[Topic]:
-        """The topics in which a group can have a backlog: those that it subscribes to, and its retry topics."""
+        """Return the topics in which a group can have a backlog: its subscribed topics and its retry topics."""
         found = self._subscriptions.topics(group)
         retries = [retry_topics.pop_retries(self._state.tables, group.name, each.name) for each in found]
         own = self._state.topics.get(names.retry_topic(group.name).encode())
@@ -119,9 +120,9 @@ class Backlog:
     async def of(
         self, group: GroupInfo, topic: Topic, budget: ScanBudget, origins: Collection[bytes] | None = None
     ) -> list[QueueBacklog]:
-        """A group's backlog in each queue of a topic that this replica group serves.
+        """Return a group's backlog in each queue of a topic that this replica group serves.
 
-        `origins`, for the group's own retry topic: count only the retries of these topics.
+        For the group's own retry topic, `origins` limits the count to the retries of those topics.
         """
         subscription, by_pattern = self._subscription(group, topic)
         wanted = self._filter(group, topic, subscription) if origins is None else self._origin_filter(origins)
@@ -134,7 +135,7 @@ class Backlog:
         return found
 
     async def unprocessed(self, topic: Topic, spans: Iterable[tuple[Queue, int, int]]) -> Unprocessed:
-        """The messages in spans `(queue, first, end)` that the group with the most of them has yet to process.
+        """Count the unprocessed messages in the spans `(queue, first, end)`, using the largest backlog in each.
 
         In a topic without subscribers, all messages count.
         """
@@ -142,7 +143,7 @@ class Backlog:
         readers = [each for each in self._subscriptions.subscribers(topic) if not names.is_system_group(each.name)]
         for queue, first, end in spans:
             groups = readers
-            if _holds_dead_letters(topic):  # marks alone make no subscription
+            if _holds_dead_letters(topic):  # redrive marks do not create a subscription
                 groups = [each for each in self._state.groups.all() if each in readers or self._redriven(each, queue)]
             owed: dict[str, int] = {}
             for group in groups:
@@ -155,7 +156,7 @@ class Backlog:
         return Unprocessed.total(found)
 
     def _subscription(self, group: GroupInfo, topic: Topic) -> tuple[Subscription, bool]:
-        """The subscription that applies, and whether its queues start at the time of a pattern."""
+        """Return the subscription that applies, and whether its queues start at the time of a pattern subscription."""
         named, matched = self._subscriptions.get(group, topic), self._subscriptions.by_pattern(group, topic.name)
         if matched is None or (named is not None and named.start != "client"):
             return named or Subscription(), False
@@ -177,7 +178,7 @@ class Backlog:
         return self._pattern_starts.get(place, 0)
 
     def _filter(self, group: GroupInfo, topic: Topic, subscription: Subscription) -> RecordFilter | None:
-        """None if every message counts."""
+        """Return the filter to count with, or None if every message counts."""
         topics = self._state.topics
         if topic.name == names.retry_topic(group.name) and topics.deleted:
             return RecordFilter(f"deleted before {max(topics.deleted.values())}", None, self._has_topic)
@@ -235,9 +236,9 @@ class Backlog:
         return redrive_marks.get(self._state.tables, group.gid, queue.key) if _holds_dead_letters(queue.topic) else []
 
     def _popped(self, gid: int, key: int, offset: int) -> tuple[int, set[int]]:
-        """The offset after the popped messages, and the unacknowledged ones.
+        """Return the offset after the popped messages, and the offsets of the unacknowledged ones.
 
-        Leases below the group's offset count too: a group that has changed its mode goes on past them.
+        Leases below the committed offset count too, because a group that has changed its mode can commit past them.
         """
         following, offsets = offset, set[int]()
         if (leases := self._state.pop.queue(gid, key)) is not None:

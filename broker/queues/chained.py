@@ -1,7 +1,7 @@
-"""Logical queues: chains of physical queues, of which the older ones may be in other replica groups.
+"""Logical queues: chains of physical queues, the older of which may be in other replica groups.
 
-The owner reads those with the request codes of a client, `lo=false` and physical numbers
-(`broker.features.chain_items` responds).
+The owner reads those with ordinary client requests that carry `lo=false` and physical queue numbers.
+`broker.features.chain_items` serves them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 __all__ = ["ChainedQueue"]
 
 YOUNG_S: Final = 5.0
-"""How long another replica group's response about a queue's youth is used."""
+"""How long another replica group's response to `is_young` is cached."""
 
 
 class _Redelivery(NamedTuple):
@@ -39,7 +39,7 @@ class _Redelivery(NamedTuple):
 
 
 class _RemoteQueue:
-    """A sealed physical queue of another replica group."""
+    """A sealed physical queue in another replica group."""
 
     def __init__(self, owners: Owners, topic: str, item: ChainItem) -> None:
         self._owners = owners
@@ -77,7 +77,7 @@ class _RemoteQueue:
         if found.max_offset < item.size:
             raise Refused(
                 ResponseCode.SERVICE_NOT_AVAILABLE,
-                f"{item.group} shows {found.max_offset} of its {item.size} messages of this queue: try again",
+                f"{item.group} reports only {found.max_offset} of its {item.size} messages in this queue: try again",
             )
         self._first = found.min_offset
         return Found(found.next_begin_offset, sum(1 for _ in iter_records(response.body)), [response.body])
@@ -108,7 +108,7 @@ class _RemoteQueue:
 
 
 class ChainedQueue(Queue):
-    """A logical queue that this replica group owns. One read returns messages of one physical queue."""
+    """A logical queue that this replica group owns. Each read returns messages from a single physical queue."""
 
     __slots__ = ("_items", "_mapping", "_owners", "_parts", "_tail", "chain")
 
@@ -118,7 +118,7 @@ class ChainedQueue(Queue):
         self._owners = owners
         self._mapping = topic.mapping
         self._items = self.chain[:-1] if self.chain[-1].start == UNDECIDED else self.chain
-        """The items that have logical offsets."""
+        """The mapping items whose logical offsets are decided."""
         self._tail = LocalQueue(context, topic, self.chain[-1].queue)
         self._parts: dict[ChainItem, LocalQueue | _RemoteQueue] = {self.chain[-1]: self._tail}
 
@@ -133,14 +133,14 @@ class ChainedQueue(Queue):
         return part
 
     def _locate(self, offset: int) -> tuple[ChainItem, int]:
-        """The item with the first message at or after a logical offset, and the physical offset in it."""
+        """Return the item that holds the first message at or after a logical offset, and the physical offset in it."""
         item = self._items[-1]
         if offset < item.start:
             item = next((each for each in self._items if each.size > 0 and offset < each.end), item)
         return item, max(0, offset - item.start)
 
     def _locate_kept(self, offset: int) -> tuple[ChainItem, int]:
-        """`_locate`, past deleted messages. `bounds` excludes only those of the oldest item."""
+        """Like `_locate`, but skip deleted messages. `bounds` excludes those only in the oldest item."""
         item, physical = self._locate(offset)
         return item, max(physical, self._part(item).bounds()[0])
 
@@ -204,7 +204,10 @@ class ChainedQueue(Queue):
         return self._logical(item, await self._part(item).fetch_stored(group, physical, count, max_bytes))
 
     async def first_item(self, since_ms: int | None = None) -> tuple[ChainItem, int]:
-        """The item and logical offset of the first message that is kept, or stored since a time; else of the end."""
+        """Return the item and logical offset of the first retained message, or of the first stored since `since_ms`.
+
+        If there is no such message, return those of the queue's end.
+        """
         offset = 0
         for item in self._items:
             offset = item.size
@@ -230,7 +233,7 @@ class ChainedQueue(Queue):
         return await self._part((await self.first_item())[0]).earliest_time()
 
     async def latest_time(self) -> int:
-        """The store time of the newest message; 0 if there is none, or its replica group does not respond."""
+        """Return the newest message's store time, or 0 if there is none or its replica group does not respond."""
         item = next((each for each in reversed(self.chain) if self._part(each).bounds()[1]), self.chain[-1])
         with suppress(Refused):
             return await self._part(item).latest_time()

@@ -1,7 +1,7 @@
-"""Copies of stored messages: for delivery after a delay, for another attempt, and for the dead letters.
+"""Copies of stored messages, for delayed delivery, retries and dead letters.
 
-These functions accept any record, also one that an older version stored. They edit properties as bytes, and what they
-add is left out when a record has no room for it.
+These functions accept any record, including one that an older version stored. They edit properties as bytes, and omit
+any added property that would exceed the size limit.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from trimq.message.sysflag import HOST_MASK
 __all__ = ["copy_of", "dead_letter", "origin_topic", "retry_of"]
 
 _ATTEMPTS_MAX: Final = (1 << 31) - 2
-"""A record holds 32 bits, and gRPC's delivery attempt is one more."""
+"""The highest attempt count. A record holds it in 32 bits, and gRPC reports a delivery attempt that is one higher."""
 _FIRST_FAILURE: Final = properties.FIRST_FAILURE.encode()
 
 
 def copy_of(record: Record) -> PutMessage:
-    """A message of the broker's own with the content and the origin of a stored one."""
+    """Return a broker-generated message with the content and origin of a stored one."""
     return PutMessage(
         record.topic,
         record.queue_id,
@@ -40,7 +40,7 @@ def copy_of(record: Record) -> PutMessage:
 
 
 def origin_topic(record: Record, group: str) -> bytes:
-    """The topic to which the producer sent a message that this consumer group received."""
+    """Return the topic to which a message that this consumer group received was originally sent."""
     if not names.is_derived(record.topic.decode()):
         return record.topic
     named = properties.get(record.properties, b"RETRY_TOPIC")
@@ -48,10 +48,10 @@ def origin_topic(record: Record, group: str) -> bytes:
 
 
 def _attempted(record: Record, topic: str, attempts: int) -> PutMessage:
-    """A copy for queue 0 of a retry or dead-letter topic."""
+    """Return a copy for queue 0 of a retry or dead-letter topic."""
     message = copy_of(record)
     message.topic, message.queue_id, message.reconsume_times = topic.encode(), 0, min(attempts, _ATTEMPTS_MAX)
-    claimed = () if names.is_derived(record.topic.decode()) else properties.ORIGIN  # older versions stored them
+    claimed = () if names.is_derived(record.topic.decode()) else properties.ORIGIN  # older versions did not strip these
     message.properties = properties.without(record.properties, b"POP_CK", *claimed)
     return message
 
@@ -62,7 +62,7 @@ def _original_id(record: Record) -> bytes:
 
 
 def retry_of(record: Record, topic: str, origin: bytes, state: Redeliver, now_ms: int) -> PutMessage:
-    """The copy for the next attempt, in the retry topic `topic`. `origin` is where the message was sent."""
+    """Return the copy for the next attempt, in the retry topic `topic`. `origin` is the original topic."""
     message = _attempted(record, topic, state.attempts)
     notes = {b"RETRY_TOPIC": origin, b"ORIGIN_MESSAGE_ID": _original_id(record)}
     if state.attempts == 1 > record.reconsume_times:
@@ -72,10 +72,10 @@ def retry_of(record: Record, topic: str, origin: bytes, state: Redeliver, now_ms
 
 
 def dead_letter(record: Record, group: str, origin: bytes, state: Dead, now_ms: int) -> PutMessage:
-    """A copy for the dead-letter topic of `group`. `origin` is where the message was sent."""
+    """Return a copy for the dead-letter topic of `group`. `origin` is the original topic."""
     message = _attempted(record, names.dlq_topic(group), state.attempts)
     first = b"%d" % now_ms if state.attempts == 1 else properties.get(message.properties, _FIRST_FAILURE)
-    notes = {  # in the order of their importance, should there be no room for all
+    notes = {  # most important first, in case not all fit
         b"RETRY_TOPIC": origin,
         properties.DLQ_REASON.encode(): state.cause.reason.encode(),
         b"ORIGIN_MESSAGE_ID": _original_id(record),

@@ -1,15 +1,16 @@
-"""The delivery state table: what becomes of a message that a consumer group has in flight.
+"""The delivery state table: what happens to a message that a consumer group has in flight.
 
     ready ──deliver──► in flight ──acknowledge──► done
       ▲                    │
       │                    ├─ released    no attempt is counted
-      ├────────────────────┼─ failed      one attempt, then the policy's back-off ─┐ after the last attempt
-      │                    ├─ timed out   one attempt; it has waited already ──────┤
+      ├────────────────────┼─ failed      one attempt, then the policy's backoff ──┐ after the last attempt
+      │                    ├─ timed out   one attempt, no further delay ───────────┤
       │                    └─ rejected ────────────────────────────────────────────┤
       └──────────────redrive: the attempts start again────────────── dead ◄────────┘
 
-Every way of consuming decides here. They differ only in where a message waits for its next attempt: a push consumer's
-as a delayed copy, a pop consumer's in flight until it is copied to the retry topic, an ordered consumer's in its queue.
+All consumption modes use this table. They differ only in where a message waits for its next attempt. For a push
+consumer it waits as a delayed copy, for a pop consumer in flight until it is copied to the retry topic, and for an
+ordered consumer in its queue.
 """
 
 from __future__ import annotations
@@ -37,9 +38,9 @@ class Redeliver:
     """The message becomes ready again."""
 
     attempts: int
-    """Attempts used so far."""
+    """The number of attempts used so far."""
     delay_s: float | None = 0.0
-    """None: the policy has no delays, so the consumer's default applies."""
+    """The backoff, or None if the policy has no delays and the consumer's default applies."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +63,7 @@ _UNKNOWN_CAUSE: Final = Failure()
 def transition(
     event: DeliveryEvent, attempt: int, policy: RetryPolicy, cause: Failure = _UNKNOWN_CAUSE
 ) -> Redeliver | Dead:
-    """The next state of a message whose delivery number `attempt`, counted from 1, ended in `event`."""
+    """Return the next state of a message whose delivery number `attempt`, counted from 1, ended in `event`."""
     if event is DeliveryEvent.RELEASED:
         return Redeliver(attempt - 1)
     if event is DeliveryEvent.REJECTED or policy.is_last(attempt):
@@ -71,7 +72,10 @@ def transition(
 
 
 def consumer_policy(policy: RetryPolicy, max_reconsume_times: int | None) -> RetryPolicy:
-    """A group's policy for a push consumer that sends a limit. RocketMQ's send 16 unless the application chose one."""
+    """Return a group's policy, adjusted for the retry limit that a push consumer sent.
+
+    RocketMQ's clients send 16 unless the application set a limit, so 16 counts as unset.
+    """
     if max_reconsume_times is None or max_reconsume_times == 16:
         return policy
     return policy.for_push_consumer(ATTEMPTS_MAX if max_reconsume_times < 0 else max_reconsume_times + 1)

@@ -1,7 +1,7 @@
-"""Counts the messages of a queue that pass a filter, examining each message once.
+"""Counts the messages in a queue that match a filter, examining each message once.
 
-The results are kept as one bit per message, from a subscription's offset on. One request may examine only so much
-(`ScanBudget`); the rest is assumed to match until a later request gets to it. So a count is never too low.
+Results are cached as one bit per message, starting at the subscription's offset. `ScanBudget` limits how much one
+request examines. The rest is assumed to match until a later request examines it, so a count is never too low.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 __all__ = ["FilterCount", "FilterCounts", "RecordFilter", "ScanBudget"]
 
 WINDOW_MAX: Final = 4 << 20
-"""Messages of one queue whose results are kept."""
+"""The maximum number of cached results for one queue."""
 TOTAL_MAX: Final = 256 << 20
-"""The same for all queues together: 32 MB."""
+"""The maximum number of cached results for all queues together (32 MB)."""
 WINDOWS_MAX: Final = 65_536
 UNITS_PER_STEP: Final = 16_384
 RECORDS_PER_STEP: Final = 256
@@ -39,11 +39,11 @@ BYTES_PER_STEP: Final = 256 << 10
 
 @dataclass(slots=True)
 class ScanBudget:
-    """The reads that one request may still spend on counting, each of about a millisecond."""
+    """The reads that one request may still spend on counting. Each takes about a millisecond."""
 
     steps: int = 64
     reads: bool = True
-    """False: the request must not wait for the disk at all."""
+    """Whether the request may wait for the disk at all."""
 
     def spend(self) -> bool:
         self.steps -= 1
@@ -51,18 +51,18 @@ class ScanBudget:
 
 
 class RecordFilter(NamedTuple):
-    """A filter that always gives the same result for a message; equal names mean equal filters."""
+    """A filter that always gives the same result for a message. Filters with equal names are equal."""
 
     name: str
     codes: frozenset[int] | None
-    """The tag hashes that pass; None: all."""
+    """The tag hashes that match, or None for all."""
     test: Callable[[RecordHead], bool] | None
 
 
 class FilterCount(NamedTuple):
     messages: int
     first: int
-    """The offset of the first of them."""
+    """The offset of the first matching message."""
 
 
 class _Window(NamedTuple):
@@ -73,7 +73,7 @@ class _Window(NamedTuple):
 
 
 class FilterCounts:
-    """The results for one replica's subscriptions; the least recently used are dropped."""
+    """An LRU cache of filter results for one replica's subscriptions."""
 
     def __init__(self, index: QueueIndex) -> None:
         self._index = index
@@ -83,13 +83,14 @@ class FilterCounts:
     async def count(
         self, group: str, queue: Queue, wanted: RecordFilter, start: int, end: int, budget: ScanBudget
     ) -> FilterCount:
-        """The messages at offsets `[start, end)` that match."""
+        """Count the matching messages at offsets `[start, end)`."""
         key = (group, queue.key, wanted.name)
         known = self._windows.get(key)
         at, bits = start, 0
         if known is not None and known.start <= start <= known.end:
             at, bits = known.end, known.bits >> (start - known.start)
-        with suppress(OSError, LookupError, StoreError, RecordError, Refused):  # unreadable: assumed to match
+        # unreadable messages are assumed to match
+        with suppress(OSError, LookupError, StoreError, RecordError, Refused):
             while at < min(end, start + WINDOW_MAX) and budget.spend():
                 following, found = await self._scan(group, queue, wanted, at)
                 if following <= at:
@@ -104,7 +105,7 @@ class FilterCounts:
         return FilterCount(bits.bit_count() + unexamined, first)
 
     async def _scan(self, group: str, queue: Queue, wanted: RecordFilter, start: int) -> tuple[int, int]:
-        """Examine some messages. Returns the offset after them, and their bits."""
+        """Examine a batch of messages. Return the next offset and their result bits."""
         codes, test = wanted.codes, wanted.test
         indexed = isinstance(queue, LocalQueue) and start >= self._index.first_unit(queue.key)
         if indexed and codes is not None and test is None:

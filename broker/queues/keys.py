@@ -1,11 +1,11 @@
-"""Chooses the queue of an order key for clients that leave the choice to the server: gRPC's FIFO message groups.
+"""Queue selection by order key, for clients that leave it to the server (gRPC's FIFO message groups).
 
-The rule is that of trimq's producers (`trimq.message.keys`), over the queues of all replica groups, so the broker needs
-the topic's route. This module is sans-I/O: its caller fetches routes.
+The rule is the one that trimq's producers use (`trimq.message.keys`). It covers the queues of all replica groups, so
+the broker needs the topic's route. This module is sans-I/O: the caller fetches routes.
 
-Earlier versions chose by CRC-32 among the queues of whichever replica group the client had picked. A key that changed
-its queue while older messages wait would lose its order, so a topic from those versions keeps that rule until
-`broker.features.message_groups` has seen it idle and fully consumed.
+Earlier versions chose by CRC-32 among the queues of whichever replica group the client had picked. Moving a key to
+another queue while older messages are pending would break its order, so a topic from those versions keeps the old rule
+until `broker.features.message_groups` finds it idle and fully consumed.
 """
 
 from __future__ import annotations
@@ -36,41 +36,44 @@ __all__ = [
 REFRESH_S: Final = 1.0
 """A route of this age is refreshed in the background."""
 EXPIRED_S: Final = 5.0
-"""A send waits for a new route instead of using one of this age."""
+"""A route of this age is not used: the send waits for a new one."""
 ROUTES_MAX: Final = 4_096
 
 _RULE: Final = "key rule"
-"""The kind of progress (op 11): `_HIGHEST`, and the ids of older topics that have adopted the rule."""
+"""The progress kind (op 11) that holds `_HIGHEST` and the ids of old topics that have adopted the new rule."""
 _HIGHEST: Final = "highest"
-"""The highest topic id that a version with the old rule has assigned."""
+"""The highest topic id assigned by a version with the old rule."""
 _WRITE: Final = 2
 
 
 def mark_old_topics(tables: Tables) -> list[Op]:
-    """The op that notes which topics have the old rule, unless the log has it."""
+    """Return the op that records which topics use the old rule, unless it is already in the log."""
     return [ProgressPut(_RULE, _HIGHEST, tables.topics.highest)] if tables.progress.get(_RULE, _HIGHEST) is None else []
 
 
 def is_old_topic(tables: Tables, topic: Topic | None) -> bool:
-    """Whether a version with the old rules has created the topic; None is one that is yet to be created."""
+    """Return whether a version with the old rules created the topic. Pass None for a topic that does not exist yet."""
     highest = tables.progress.get(_RULE, _HIGHEST)
     return highest is None or (topic is not None and topic.tid <= int(highest))
 
 
 def has_old_key_rule(tables: Tables, topic: Topic | None) -> bool:
-    """Whether its message groups still go by CRC-32. Logical topics took no gRPC sends in those versions."""
+    """Return whether the topic's message groups are still placed by CRC-32.
+
+    A logical topic never uses the old rule, because it accepted no gRPC sends in those versions.
+    """
     if isinstance(topic, LogicalTopic) or not is_old_topic(tables, topic):
         return False
     return topic is None or tables.progress.get(_RULE, topic.tid) is None
 
 
 def may_adopt_key_rule(tables: Tables, topic: Topic) -> bool:
-    """A compacted topic never does: its keys stay in their queues for good."""
+    """Return whether the topic may switch to the new rule. The keys of a compacted topic never change queues."""
     return not topic.compacted and has_old_key_rule(tables, topic)
 
 
 def route_flags(tables: Tables, topic: Topic) -> int:
-    """A topic's system flags in its route, which tell producers how its keys choose a queue."""
+    """Return the system flags for a topic's route, from which producers derive how keys map to queues."""
     flags = topic.sys_flag & ~(COMPACTED_FLAG | OLD_KEYS_FLAG)
     if topic.compacted:
         flags |= COMPACTED_FLAG | (OLD_KEYS_FLAG if is_old_topic(tables, topic) else 0)
@@ -78,7 +81,7 @@ def route_flags(tables: Tables, topic: Topic) -> int:
 
 
 def implied_key(topic: Topic | None, keys: Sequence[str]) -> str | None:
-    """The order key of a message that names none: its keys, where the values of a key have to stay in one queue."""
+    """Return the default order key. In a compacted topic it is the message's keys, so each key stays in one queue."""
     return " ".join(keys) if keys and topic is not None and topic.compacted else None
 
 
@@ -88,33 +91,33 @@ def adopt_key_rule(topic: Topic) -> Op:
 
 @dataclass(slots=True)
 class _Placement:
-    """What the name server has said of one topic."""
+    """The cached route of one topic."""
 
     tid: int = 0
-    """The topic's id here when it said so; 0: this replica group did not have it."""
+    """The topic's local id when the route was fetched, or 0 if this replica group did not have the topic."""
     local: tuple[int, int, int] = (0, 0, 0)
-    """The topic's id, writable queues and permission here. When they change, the other groups' usually do too."""
+    """The topic's local id, writable queue count and permission. A change here usually means one in other groups."""
     requested: float = -math.inf
     learned: float = -math.inf
     groups: dict[str, tuple[int, float]] = field(default_factory=dict)
-    """Replica group → its writable queues, and since when it is missing from the route (infinite: it is there)."""
+    """Replica group → its writable queue count, and when it disappeared from the route (infinity if present)."""
     queues: Sequence[tuple[str, int]] = ()
-    """The sorted candidates, for `own` queues in this replica group."""
+    """The sorted candidate queues, valid while this replica group has `own` queues."""
     own: int | None = None
 
 
 class KeyRouter:
-    """One per replica. Times are seconds of a monotonic clock."""
+    """Maps order keys to queues, for one replica. Times are in seconds on a monotonic clock."""
 
     def __init__(self, broker_name: str, tables: Tables, queues_of_new: int) -> None:
-        """`queues_of_new`: of a topic that its first message creates, if the template has so many."""
+        """`queues_of_new` is the queue count of an auto-created topic, capped at that of the template topic."""
         self._name = broker_name
         self._tables = tables
         self._queues_of_new = queues_of_new
         self._placements: dict[str, _Placement] = {}
 
     def needs_route(self, name: str, now: float) -> bool:
-        """Whether `learn` has to be called before `choose`."""
+        """Return whether `learn` must be called before `choose`."""
         placement = self._placements.get(name)
         outdated = placement is None or now - placement.learned >= EXPIRED_S or placement.local != self._local(name)
         return outdated and self._uses_route(name)
@@ -124,7 +127,7 @@ class KeyRouter:
         return (0, 0, 0) if topic is None else (topic.tid, topic.write_count, topic.perm)
 
     def claim_refresh(self, name: str, now: float) -> bool:
-        """Whether the caller should fetch the route in the background; true for one caller per `REFRESH_S`."""
+        """Return whether the caller should refresh the route in the background. True at most once per `REFRESH_S`."""
         placement = self._placements.get(name)
         if placement is None or now - placement.requested < REFRESH_S or not self._uses_route(name):
             return False
@@ -135,10 +138,13 @@ class KeyRouter:
         return not isinstance(self._tables.topics.get(name.encode()), LogicalTopic)
 
     def learn(self, name: str, route: TopicRouteData, now: float) -> None:
-        """A replica group that has vanished keeps its keys for a while, as with trimq's producers."""
+        """Cache a fetched route.
+
+        As with trimq's producers, a replica group that has disappeared from the route keeps its keys for `KEYED_S`.
+        """
         placement = self._placement(name, now)
         if placement.tid not in (0, tid := placement.local[0]):
-            placement.groups = {}  # it was deleted
+            placement.groups = {}  # the topic was deleted
         placement.tid = tid
         there = {
             each.brokerName: each.writeQueueNums if each.perm & _WRITE or pins_keys(each.topicSysFlag) else 0
@@ -150,7 +156,10 @@ class KeyRouter:
         placement.own = None
 
     def learn_unknown(self, name: str, template: TopicRouteData, now: float) -> None:
-        """No replica group has the topic. Its first FIFO message creates it in one, on which all brokers agree."""
+        """Record that no replica group has the topic.
+
+        Its first FIFO message creates it in one replica group, which every broker chooses in the same way.
+        """
         self.learn(name, TopicRouteData(), now)
         placement = self._placements[name]
         creators = sorted((each.brokerName, each.writeQueueNums) for each in template.queueDatas if each.perm & _WRITE)
@@ -159,7 +168,7 @@ class KeyRouter:
             placement.groups[group] = min(count, self._queues_of_new), math.inf
 
     def keep(self, name: str, now: float) -> bool:
-        """No name server responds: go on with the last route. False if there is none."""
+        """Keep using the cached route when no name server responds. Return False if there is none."""
         if name not in self._placements:
             return False
         self._placement(name, now)
@@ -174,12 +183,12 @@ class KeyRouter:
         return placement
 
     def choose(self, name: str, key: str) -> tuple[str, int]:
-        """The replica group to send to, and the queue."""
+        """Return the replica group and the queue for an order key."""
         topic = self._tables.topics.get(name.encode())
         if isinstance(topic, LogicalTopic):
-            return self._name, pick_by_key(range(topic.write_count), key)  # sends find the queue's owner
+            return self._name, pick_by_key(range(topic.write_count), key)  # sends are forwarded to the queue's owner
         placement = self._placements.get(name) or _Placement()
-        # The name server learns of a change here a moment later.
+        # Prefer the local queue count, because the route lags behind local changes.
         own = None if topic is None else topic.write_count if self._takes_keys(topic) else 0
         if own is None or own != placement.own:
             counts = {group: count for group, (count, _) in placement.groups.items()}
@@ -194,7 +203,7 @@ class KeyRouter:
         return bool(topic.perm & _WRITE) or pins_keys(route_flags(self._tables, topic))
 
     def by_old_rule(self, name: str, message_group: str) -> int | None:
-        """The queue in this replica group, if the topic has the old rule."""
+        """Return the queue in this replica group if the topic uses the old rule, else None."""
         topic = self._tables.topics.get(name.encode())
         if not has_old_key_rule(self._tables, topic):
             return None

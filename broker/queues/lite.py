@@ -1,13 +1,13 @@
-"""Lite topics: a consumer group's unfinished messages of a parent topic, in one ordered lane per lite topic.
+"""A consumer group's unfinished messages in a parent topic, sorted into one ordered subqueue per lite topic.
 
-A lite topic is a name in the property `__LITE_TOPIC` of its messages, which are stored in the parent's queues like any
-others. It has no queue, index or offset of its own, so it costs nothing once its messages are acknowledged, and
-retention, backups, lag and resets see an ordinary topic with ordinary pop leases (`broker.metadata.lite`).
+A lite topic is a name in the `__LITE_TOPIC` property of its messages, which are stored in the parent's queues like any
+others. It has no queue, index or offset of its own, so it costs nothing once its messages are acknowledged. Retention,
+backups, lag and resets see an ordinary topic with ordinary pop leases (`broker.metadata.lite`).
 
-The leader reads each queue once for a group, puts a waiting lease on every message, and appends its offset to its lane.
-Only the first message of a lane is ever in flight. Lanes are derived: a new leader rebuilds them from the leases, and
-`refresh` brings one up to date with whatever has ended a lease. Redriven dead letters arrive in the group's retry
-topic, whose queues get lanes in the same way.
+The leader reads each queue once per consumer group, puts a waiting lease on every message, and appends the offset to
+the message's subqueue. Only the first message of a subqueue is ever in flight. Subqueues are derived state: a new
+leader rebuilds them from the leases, and `refresh` updates one after a lease has ended for any reason. Redriven dead
+letters arrive in the group's retry topic, whose queues are split in the same way.
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ if TYPE_CHECKING:
     from broker.queues.queue import Queue
     from broker.queues.resolver import Queues
 
-__all__ = ["OPS_MAX", "WAITING_MAX", "Lane", "LiteBacklog", "read_names"]
+__all__ = ["OPS_MAX", "WAITING_MAX", "LiteBacklog", "Subqueue", "read_names"]
 
 SCAN_COUNT: Final = 256
 SCAN_BYTES: Final = 1 << 20
 OPS_MAX: Final = 1_024
-"""Messages or rows that one write changes."""
+"""The maximum number of messages or rows that one write changes."""
 WAITING_MAX: Final = 1_000_000
-"""Unfinished messages of one group in one queue. The queue is read on when some are finished."""
+"""The limit on one consumer group's unfinished messages in one queue. Scanning pauses until some are finished."""
 _LITE_TOPIC: Final = properties.LITE_TOPIC.encode()
 
 
 class NamedMessage(NamedTuple):
     name: str
-    """Empty if it belongs to no lite topic."""
+    """The lite topic, or "" if the message has none."""
     offset: int
     store_ms: int
 
 
 async def read_names(queue: Queue, start: int) -> tuple[list[NamedMessage], int]:
-    """The lite topics of some messages from `start` on, and the offset after them."""
+    """Read a batch of messages from `start`. Return their lite topics and the next offset to read."""
     found = await queue.fetch_stored("", start, SCAN_COUNT, SCAN_BYTES)
     return [
         NamedMessage(
@@ -65,45 +65,45 @@ async def read_names(queue: Queue, start: int) -> tuple[list[NamedMessage], int]
 
 
 @dataclass(slots=True, eq=False)
-class Lane:
+class Subqueue:
     """The unfinished messages of one lite topic in one queue."""
 
     name: str
     key: int
     offsets: array[int]
     last_ms: int
-    """The store time of the newest."""
+    """The store time of the newest message."""
 
 
 @dataclass(slots=True)
 class _Scan:
-    """How far one queue has been read."""
+    """The progress of scanning one queue."""
 
     inherited: array[int]
-    """The offsets that had leases when the scan began. Only those are read again."""
+    """The offsets that had leases when the scan started. Below the group's cursor, only these are read again."""
     position: int = 0
-    lanes: OrderedDict[str, Lane] = field(default_factory=OrderedDict)
-    """By the offset of their newest message, so that those to expire come first."""
-    in_flight: dict[int, Lane] = field(default_factory=dict)
+    subqueues: OrderedDict[str, Subqueue] = field(default_factory=OrderedDict)
+    """Ordered by the offset of each subqueue's newest message, so the next to expire comes first."""
+    in_flight: dict[int, Subqueue] = field(default_factory=dict)
 
 
 class LiteBacklog:
-    """The lanes of one bound consumer group, for one leader's term. Methods that write raise as `Admission.put_ops`.
+    """The subqueues of one bound consumer group, for one leader term.
 
-    One task at a time may call the coroutines.
+    Methods that write raise the same errors as `Admission.put_ops`. Only one task at a time may call the coroutines.
     """
 
     def __init__(
-        self, group: GroupInfo, admission: Admission, queues: Queues, on_ready: Callable[[Lane, bool], None]
+        self, group: GroupInfo, admission: Admission, queues: Queues, on_ready: Callable[[Subqueue, bool], None]
     ) -> None:
-        """`on_ready` is told when a lane enters or leaves `ready`."""
+        """`on_ready` is called when a subqueue enters or leaves `ready`."""
         self.gid = group.gid
         self.group = group.name
         self.topic = lite.bound_topic(group)
-        self.ready: OrderedDict[Lane, None] = OrderedDict()
-        """The lanes whose first message can be delivered, longest waiting first."""
+        self.ready: OrderedDict[Subqueue, None] = OrderedDict()
+        """The subqueues whose first message can be delivered, longest waiting first."""
         self.full = False
-        """A queue has reached `WAITING_MAX`."""
+        """Whether a queue has reached `WAITING_MAX`."""
         self._admission = admission
         self._queues = queues
         self._on_ready = on_ready
@@ -111,25 +111,25 @@ class LiteBacklog:
         self._scanned_expiration_ms = 0
         self._failed = set(lite.failed_messages(admission.view.tables, group.gid))
 
-    # --- looking
+    # --- queries
 
     def queues(self) -> list[Queue]:
-        """The parent's queues, and those of the group's retry topic."""
+        """Return the queues of the parent topic and of the group's retry topic."""
         view = self._admission.view
         topics = (view.topic(name.encode()) for name in (self.topic, names.retry_topic(self.group)))
         return [queue for topic in topics if topic is not None for queue in self._queues.served(topic)]
 
     @property
     def expiration_ms(self) -> int:
-        """0: lite topics do not expire."""
+        """The idle time after which a lite topic expires, or 0 for never."""
         topic = self._admission.view.topic(self.topic.encode())
         return 0 if topic is None else topic.lite_expiration_ms
 
-    def lanes(self, name: str | None = None) -> list[Lane]:
-        """Those of one lite topic, or all."""
+    def subqueues(self, name: str | None = None) -> list[Subqueue]:
+        """Return the subqueues of one lite topic, or of all if `name` is None."""
         if name is None:
-            return [lane for scan in self._scans.values() for lane in scan.lanes.values()]
-        return [scan.lanes[name] for scan in self._scans.values() if name in scan.lanes]
+            return [subqueue for scan in self._scans.values() for subqueue in scan.subqueues.values()]
+        return [scan.subqueues[name] for scan in self._scans.values() if name in scan.subqueues]
 
     @property
     def in_flight(self) -> int:
@@ -145,82 +145,82 @@ class LiteBacklog:
         return None if leases is None else leases.lease(offset)
 
     def _cursor(self, queue: Queue) -> int:
-        """The first offset that the group has not seen."""
+        """Return the first offset that the group has neither leased nor consumed."""
         view = self._admission.view
         leases = view.tables.pop.queue(self.gid, queue.key)
         return max(queue.bounds()[0], view.offset(self.gid, queue.key) or 0, 0 if leases is None else leases.next)
 
-    def _is_expired(self, lane: Lane, now_ms: int) -> bool:
-        return 0 < self.expiration_ms < now_ms - lane.last_ms
+    def _is_expired(self, subqueue: Subqueue, now_ms: int) -> bool:
+        return 0 < self.expiration_ms < now_ms - subqueue.last_ms
 
-    # --- following the leases
+    # --- tracking leases
 
-    def refresh(self, lane: Lane) -> int | None:
-        """Drop the lane's finished messages. Returns the offset of its first one if that can be delivered."""
-        scan, offsets, lease = self._scans.get(lane.key), lane.offsets, None
-        if scan is None or scan.lanes.get(lane.name) is not lane:
+    def refresh(self, subqueue: Subqueue) -> int | None:
+        """Drop a subqueue's finished messages. Return the offset of its first message if that can be delivered."""
+        scan, offsets, lease = self._scans.get(subqueue.key), subqueue.offsets, None
+        if scan is None or scan.subqueues.get(subqueue.name) is not subqueue:
             return None
         finished = 0
         for offset in offsets:
             scan.in_flight.pop(offset, None)
-            if (lease := self._lease(lane.key, offset)) is not None:
+            if (lease := self._lease(subqueue.key, offset)) is not None:
                 break
             finished += 1
         del offsets[:finished]
         if lease is None:
-            del scan.lanes[lane.name]
+            del scan.subqueues[subqueue.name]
         elif lease.until_ms != lite.WAITING:
-            scan.in_flight[offsets[0]] = lane
-        elif not self._is_expired(lane, self._admission.log_time()):
-            self._set_ready(lane, True)
+            scan.in_flight[offsets[0]] = subqueue
+        elif not self._is_expired(subqueue, self._admission.log_time()):
+            self._set_ready(subqueue, True)
             return offsets[0]
-        self._set_ready(lane, False)
+        self._set_ready(subqueue, False)
         return None
 
-    def _set_ready(self, lane: Lane, ready: bool) -> None:
-        if ready != (lane in self.ready):
+    def _set_ready(self, subqueue: Subqueue, ready: bool) -> None:
+        if ready != (subqueue in self.ready):
             if ready:
-                self.ready[lane] = None
+                self.ready[subqueue] = None
             else:
-                del self.ready[lane]
-            self._on_ready(lane, ready)
+                del self.ready[subqueue]
+            self._on_ready(subqueue, ready)
 
     def left_flight(self, key: int, offsets: Iterable[int]) -> None:
-        """These messages were acknowledged, became dead letters, or wait for another attempt."""
+        """Update the subqueues after messages were acknowledged, dead-lettered or set to wait for another attempt."""
         scan, tables = self._scans.get(key), self._admission.view.tables
         for offset in offsets:
             if lite.failures(tables, self.gid, key, offset):
                 self._failed.add((key, offset))
-            if scan is not None and (lane := scan.in_flight.get(offset)) is not None:
-                self.refresh(lane)
+            if scan is not None and (subqueue := scan.in_flight.get(offset)) is not None:
+                self.refresh(subqueue)
 
     def finish(self, key: int, offsets: Sequence[int]) -> None:
         """End the leases of messages that will not be delivered."""
         for at in range(0, len(offsets), OPS_MAX):
             self._admission.put_ops([PopDone([(self.gid, tid_of(key), queue_of(key), [*offsets[at : at + OPS_MAX]])])])
 
-    # --- reading the queues
+    # --- scanning the queues
 
     async def scan(self) -> bool:
-        """Read a little further in each queue. Returns whether there may be more."""
+        """Scan the next batch of each queue. Return whether there may be more."""
         queues = self.queues()
         for key in self._scans.keys() - {queue.key for queue in queues}:
             self._drop(key)
         if self._scanned_expiration_ms != self.expiration_ms:
             self._scanned_expiration_ms = self.expiration_ms
-            for lane in self.lanes():
-                self.refresh(lane)
+            for subqueue in self.subqueues():
+                self.refresh(subqueue)
         self.full = False
         return any([await self._scan(queue) for queue in queues])
 
     def _drop(self, key: int) -> None:
-        for lane in self._scans.pop(key).lanes.values():
-            self._set_ready(lane, False)
+        for subqueue in self._scans.pop(key).subqueues.values():
+            self._set_ready(subqueue, False)
 
     async def _scan(self, queue: Queue) -> bool:
         key, cursor = queue.key, self._cursor(queue)
         leases = self._admission.view.tables.pop.queue(self.gid, key)
-        if key in self._scans and cursor < self._scans[key].position:  # an operator has reset the group
+        if key in self._scans and cursor < self._scans[key].position:  # an operator reset the group's offsets
             self._drop(key)
         if (scan := self._scans.get(key)) is None:
             scan = self._scans[key] = _Scan(array("q", leases.offsets() if leases else ()))
@@ -252,23 +252,23 @@ class LiteBacklog:
                 if self._lease(key, message.offset) is not None:
                     self._append(key, scan, message)
         except BaseException:
-            self._drop(key)  # the rest has leases and no lanes: start again from the leases
+            self._drop(key)  # the remaining messages have leases but no subqueue, so rebuild from the leases
             raise
         scan.position = max(scan.position, following)
 
     def _append(self, key: int, scan: _Scan, message: NamedMessage) -> None:
-        lane = scan.lanes.get(message.name)
-        if lane is None:
-            lane = scan.lanes[message.name] = Lane(message.name, key, array("q"), message.store_ms)
-        elif self._is_expired(lane, message.store_ms):
-            self.finish(key, lane.offsets)
-        lane.offsets.append(message.offset)
-        lane.last_ms = message.store_ms
-        scan.lanes.move_to_end(lane.name)
-        self.refresh(lane)
+        subqueue = scan.subqueues.get(message.name)
+        if subqueue is None:
+            subqueue = scan.subqueues[message.name] = Subqueue(message.name, key, array("q"), message.store_ms)
+        elif self._is_expired(subqueue, message.store_ms):
+            self.finish(key, subqueue.offsets)
+        subqueue.offsets.append(message.offset)
+        subqueue.last_ms = message.store_ms
+        scan.subqueues.move_to_end(subqueue.name)
+        self.refresh(subqueue)
 
     def _forgotten(self, key: int, offsets: Iterable[int]) -> list[Op]:
-        """The ops that let these messages start with their first attempt."""
+        """Return the ops that reset the failure counts of these messages."""
         return [lite.forget_failures(self.gid, key, each) for each in offsets if (key, each) in self._failed]
 
     def has_scanned(self, queue: Queue, end: int) -> bool:
@@ -278,17 +278,17 @@ class LiteBacklog:
     # --- seeking and expiry
 
     def restart_at(self, queue: Queue, name: str, offsets: Sequence[int], last_ms: int) -> None:
-        """Make these the unfinished messages of a lite topic, as far as the queue has been scanned."""
+        """Replace a lite topic's unfinished messages with `offsets`, up to the position that the scan has reached."""
         key, scan = queue.key, self._scans.get(queue.key)
         if scan is None:
             return
         wanted = offsets[: bisect_left(offsets, scan.position)]
-        lane = scan.lanes.setdefault(name, Lane(name, key, array("q"), last_ms))
-        known = lane.offsets
+        subqueue = scan.subqueues.setdefault(name, Subqueue(name, key, array("q"), last_ms))
+        known = subqueue.offsets
         for offset in known[:1]:
             scan.in_flight.pop(offset, None)
         try:
-            # From the newest back, so that a lane has no gap if the log refuses a part.
+            # Write the newest part first, so that the subqueue has no gap if a write is rejected.
             for end in range(len(wanted), 0, -OPS_MAX):
                 part = list(wanted[max(0, end - OPS_MAX) : end])
                 ops = [lite.wait_op(self.gid, key, self._cursor(queue), part), *self._forgotten(key, part)]
@@ -297,11 +297,11 @@ class LiteBacklog:
                 self._admission.put_ops(ops)
             self.finish(key, known[: bisect_left(known, wanted[0])] if wanted else known)
         finally:
-            lane.offsets = array("q", sorted({*known, *wanted}))
-            self.refresh(lane)
+            subqueue.offsets = array("q", sorted({*known, *wanted}))
+            self.refresh(subqueue)
 
     def sweep(self) -> bool:
-        """Finish some messages that have expired or were deleted. Returns whether there may be more."""
+        """Finish a batch of expired or deleted messages. Return whether there may be more."""
         more = False
         for queue in self.queues():
             more |= self._sweep(queue)
@@ -320,21 +320,21 @@ class LiteBacklog:
         if (scan := self._scans.get(key)) is None:
             return False
         for _ in range(SCAN_COUNT):
-            lane = next(iter(scan.lanes.values()), None)
-            if lane is None:
+            subqueue = next(iter(scan.subqueues.values()), None)
+            if subqueue is None:
                 return False
-            if self._lease(key, lane.offsets[-1]) is not None:
-                if not (self._is_expired(lane, now) and self.has_scanned(queue, queue.bounds()[1])):
+            if self._lease(key, subqueue.offsets[-1]) is not None:
+                if not (self._is_expired(subqueue, now) and self.has_scanned(queue, queue.bounds()[1])):
                     return False
-                self.finish(key, lane.offsets)
-            self.refresh(lane)
-            if lane.offsets:
+                self.finish(key, subqueue.offsets)
+            self.refresh(subqueue)
+            if subqueue.offsets:
                 return False
         return True
 
-    def unfinished(self, name: str | None = None) -> Iterator[Lane]:
-        """The same as `lanes`, refreshed."""
-        for lane in self.lanes(name):
-            self.refresh(lane)
-            if lane.offsets:
-                yield lane
+    def unfinished(self, name: str | None = None) -> Iterator[Subqueue]:
+        """Refresh the subqueues of one lite topic, or of all, and yield those that still have messages."""
+        for subqueue in self.subqueues(name):
+            self.refresh(subqueue)
+            if subqueue.offsets:
+                yield subqueue

@@ -1,7 +1,7 @@
-"""The stored messages of each lite topic, finished or not: for seeks, and for operators' queries.
+"""An index of each lite topic's stored messages, finished or not, for seeks and operators' queries.
 
-Delivery does not need this. So the leader builds a queue's directory on first use, by reading the queue, extends it on
-each later use, and drops it when it has not been used for a while.
+Delivery does not need it, so it is built lazily. The leader reads a queue on first use, extends its directory on each
+later use, and drops the directory after `KEEP_S` without use.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final
 
 import trio
 
-from broker.queues.lite import Lane, read_names
+from broker.queues.lite import Subqueue, read_names
 from broker.queues.queue import Queue
 
 __all__ = ["LiteDirectory"]
@@ -26,48 +26,48 @@ KEEP_S: Final = 600.0
 class _Listing:
     position: int = 0
     used_s: float = 0.0
-    lanes: OrderedDict[str, Lane] = field(default_factory=OrderedDict)
-    """By the offset of their newest message."""
+    subqueues: OrderedDict[str, Subqueue] = field(default_factory=OrderedDict)
+    """Ordered by the offset of each subqueue's newest message."""
     lock: trio.Lock = field(default_factory=trio.Lock)
 
 
 class LiteDirectory:
-    """One per replica. A call that is cancelled keeps its progress."""
+    """The directories of one replica's queues. A cancelled call keeps its progress."""
 
     def __init__(self) -> None:
         self._listings: dict[int, _Listing] = {}
 
-    async def lanes(self, queue: Queue, now_ms: int) -> OrderedDict[str, Lane]:
-        """The lite topics of a queue that have not expired. Their offsets may begin before the queue does."""
+    async def subqueues(self, queue: Queue, now_ms: int) -> OrderedDict[str, Subqueue]:
+        """Return a queue's unexpired lite topics. They may include offsets that retention has deleted."""
         listing = self._listings.setdefault(queue.key, _Listing())
-        lanes, expiration_ms, end = listing.lanes, queue.topic.lite_expiration_ms, queue.bounds()[1]
+        subqueues, expiration_ms, end = listing.subqueues, queue.topic.lite_expiration_ms, queue.bounds()[1]
         async with listing.lock:
             listing.used_s = trio.current_time()
             while (start := max(listing.position, queue.bounds()[0])) < end:
                 messages, following = await read_names(queue, start)
                 for name, offset, store_ms in messages:
-                    lane = lanes.pop(name, None)
-                    if lane is None or 0 < expiration_ms < store_ms - lane.last_ms:
-                        lane = Lane(name, queue.key, array("q"), store_ms)
-                    lane.offsets.append(offset)
-                    lane.last_ms, lanes[name] = store_ms, lane
+                    subqueue = subqueues.pop(name, None)
+                    if subqueue is None or 0 < expiration_ms < store_ms - subqueue.last_ms:
+                        subqueue = Subqueue(name, queue.key, array("q"), store_ms)
+                    subqueue.offsets.append(offset)
+                    subqueue.last_ms, subqueues[name] = store_ms, subqueue
                 listing.position = max(following, start + 1)
                 await trio.lowlevel.checkpoint()
-        lanes.pop("", None)
+        subqueues.pop("", None)
         first = queue.bounds()[0]
-        while lanes:
-            oldest = next(iter(lanes.values()))
+        while subqueues:
+            oldest = next(iter(subqueues.values()))
             if oldest.offsets[-1] >= first and not 0 < expiration_ms < now_ms - oldest.last_ms:
                 break
-            del lanes[oldest.name]
-        return lanes
+            del subqueues[oldest.name]
+        return subqueues
 
-    async def find(self, queue: Queue, name: str, now_ms: int) -> Lane | None:
-        """The messages of one lite topic that a queue still has."""
-        lane = (await self.lanes(queue, now_ms)).get(name)
-        if lane is not None:
-            del lane.offsets[: bisect_left(lane.offsets, queue.bounds()[0])]
-        return lane
+    async def find(self, queue: Queue, name: str, now_ms: int) -> Subqueue | None:
+        """Return the messages of one lite topic that a queue still holds, or None."""
+        subqueue = (await self.subqueues(queue, now_ms)).get(name)
+        if subqueue is not None:
+            del subqueue.offsets[: bisect_left(subqueue.offsets, queue.bounds()[0])]
+        return subqueue
 
     def drop_unused(self) -> None:
         now = trio.current_time()

@@ -1,4 +1,4 @@
-"""Logical queues in the forms that name servers and RocketMQ's tools read."""
+"""Conversion of logical queues to the formats that name servers and RocketMQ's tools read."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ __all__ = ["any_mapped", "client_offsets", "mapping_detail", "mapping_infos"]
 
 
 def any_mapped(state: GroupState, topics: Set[str]) -> bool:
-    """Whether `mapping_infos` has one of these topics."""
+    """Return whether any of these topics has logical queues, and so appears in `mapping_infos`."""
     return not topics.isdisjoint(state.topics.logical)
 
 
 def mapping_infos(state: GroupState) -> dict[str, MappingInfo]:
-    """Which logical queues of each topic this replica group owns."""
+    """Return the logical queues that this replica group owns, by topic."""
     return {
         name: MappingInfo(
             bname=info.mapping.group,
@@ -36,10 +36,10 @@ def mapping_infos(state: GroupState) -> dict[str, MappingInfo]:
 
 
 async def mapping_detail(info: Topic, locator: Owners, *, for_java: bool) -> MappingDetail | None:
-    """The chains of the queues that this replica group owns; None for a plain topic.
+    """Return the chains of the queues that this replica group owns, or None for a plain topic.
 
-    Java's tools also see the queues that they moved away, until these move on, as in RocketMQ: the last two items,
-    since the groups of older ones may be gone.
+    With `for_java`, also include the queues that RocketMQ's tools moved away from here, until they move again, as
+    RocketMQ does. Only their last two mapping items are listed, because the replica groups of older ones may be gone.
     """
     if not isinstance(info, LogicalTopic):
         return None
@@ -59,7 +59,10 @@ async def mapping_detail(info: Topic, locator: Owners, *, for_java: bool) -> Map
 
 
 def client_offsets(info: Topic, stored: dict[MQ, TopicOffset]) -> dict[MQ, TopicOffset]:
-    """The rows of physical queues as clients number them. Another group's item counts until all of it has expired."""
+    """Convert the offsets of physical queues to the logical queues and offsets that clients see.
+
+    A mapping item in another replica group counts in full until all of it has expired.
+    """
     if not isinstance(info, LogicalTopic):
         return stored
     physical = list(stored.values())

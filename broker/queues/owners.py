@@ -1,4 +1,4 @@
-"""Finds the replica groups that own logical queues, and sends requests to them."""
+"""Lookup of the replica groups that own logical queues, and requests to them."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from trimq.wire.signature import unsigned
 __all__ = ["AGAIN_S", "FORWARDED_HOLD_MS", "HOPS_MAX", "WAIT_S", "Owners", "succeeded"]
 
 ROUTE_S = 1.0
-"""How long a name server's route is cached."""
+"""How long a route from the name server is cached."""
 _ROUTE_PAUSES_S = (0.0, 0.05, 0.15, 0.3, 0.5)
-"""Before each look at the route, which lacks a queue from its seal until its new owner has registered."""
+"""The pause before each route lookup. A queue is missing from the route from its seal until its new owner registers."""
 REQUEST_TIMEOUT_S = 3.0
 FORWARDED_HOLD_MS = 2_000
-"""A forwarded pull or pop is held no longer, so that a silent replica group is noticed."""
+"""The long polling limit for a forwarded pull or pop, so that an unresponsive replica group is detected."""
 HOPS_MAX = 6
 AGAIN_S = 0.2
-"""The pause between two attempts to hand something to another replica group."""
+"""The pause before retrying a transfer to another replica group."""
 WAIT_S = 2.0
-"""How long a request waits for a hand-over, and a send for its predecessors. Clients time out after 3 s."""
+"""How long a request waits for a handover, and a send for its predecessors. Clients time out after 3 s."""
 
 
 def succeeded(response: Command) -> Command:
-    """The answer of another group. Raises its refusal as ours."""
+    """Return another replica group's response, or raise its error as `Refused`."""
     if response.code != ResponseCode.SUCCESS:
         raise Refused(response.code, response.remark)
     return response
 
 
 class Owners:
-    """Knows where logical queues are, and reaches the other replica groups of their topics."""
+    """Locates logical queues and sends requests to the other replica groups of their topics."""
 
     def __init__(
         self,
@@ -52,7 +52,7 @@ class Owners:
         invoke: Callable[[str, Command], Awaitable[Command]],
         lacks_account: Callable[[], bool],
     ) -> None:
-        """`lacks_account`: whether accounts are on and this broker has none to sign its requests with."""
+        """`lacks_account` returns whether accounts are enabled and this broker has none to sign its requests with."""
         self._name = context.broker_name
         self._state = context.state
         self._admission = context.admission
@@ -62,7 +62,7 @@ class Owners:
         self._lacks_account = lacks_account
         self._routes: dict[str, tuple[float, TopicRouteData]] = {}
         self.changed = trio.Event()
-        """Set, and replaced, when a topic changes."""
+        """Set and replaced whenever a topic changes."""
         self._state.on_topics.append(self._topics_changed)
 
     def _topics_changed(self) -> None:
@@ -70,16 +70,21 @@ class Owners:
         self.changed = trio.Event()
 
     async def topic(self, name: str) -> LogicalTopic:
-        """The topic, with no change of it in flight: true until the next `await`. Raises `NotLeader`, `Refused`."""
+        """Wait until no change to the topic is in flight, and return it.
+
+        The result is current until the next `await`. Raises `NotLeading` or `Refused`.
+        """
         while (info := self._admission.view.topic(name.encode())) is not self._state.topics.get(name.encode()):
             await self._admission.settle()
             await trio.lowlevel.checkpoint()
         if not isinstance(info, LogicalTopic):
-            raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"{self._name} has no topic {name} with logical queues")
+            raise Refused(
+                ResponseCode.TOPIC_NOT_EXIST, f"topic {name} does not exist on {self._name}, or has no logical queues"
+            )
         return info
 
     async def at_rest(self, name: str, queue: int) -> LogicalTopic:
-        """The same, once this queue is not between this group and the next."""
+        """Like `topic`, but also wait for any handover of this queue to finish."""
         with trio.move_on_after(WAIT_S):
             while queue in (info := await self.topic(name)).mapping.leaving:
                 await self.changed.wait()
@@ -89,14 +94,14 @@ class Owners:
                     f"queueId {queue} is out of range: topic {name} has logical queues 0 to {info.mapping.total - 1}",
                 )
             return info
-        raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of {name} is being moved: try again")
+        raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queue {queue} of topic {name} is being moved: try again")
 
     async def route(self, topic: str, max_age_s: float = ROUTE_S) -> TopicRouteData:
-        """As a name server said it lately, or last."""
+        """Return the topic's route, cached for `max_age_s`. If the lookup fails, return the last known route."""
         until, route = self._routes.get(topic, (0.0, TopicRouteData()))
         if trio.current_time() >= until - ROUTE_S + max_age_s:
             if route.brokerDatas:
-                self._routes[topic] = trio.current_time() + ROUTE_S, route  # others do not wait for the answer
+                self._routes[topic] = trio.current_time() + ROUTE_S, route  # concurrent callers use the old route
             ext = GetRouteHeader(topic=topic, accept_standard_json_only=True, logical=True).to_ext()
             response = await self._name_server(Command(code=Code.GET_ROUTEINFO_BY_TOPIC, ext=ext))
             if response is not None and response.code == ResponseCode.SUCCESS:
@@ -105,7 +110,7 @@ class Owners:
         return route
 
     async def _addresses(self, topic: str, group: str) -> list[str]:
-        """Of a group's replicas, the leader's first."""
+        """Return the addresses of a replica group's replicas, leader first."""
         if group == self._name:
             return [self._replicator.leader.addr] if self._replicator.leader.addr else []
         for _ in range(2):
@@ -117,9 +122,10 @@ class Owners:
         return []
 
     async def next_owner(self, info: LogicalTopic, queue: int, *, shortcut: bool = False) -> str:
-        """The group to ask for a queue that is not here. Raises `Refused`.
+        """Return the replica group to forward to for a queue that is not owned here. Raises `Refused`.
 
-        Following the queue from group to group always ends at its home. The route is a shortcut, which may be old.
+        Following the queue's chain from group to group always ends at its owner. The route is a shortcut, but may be
+        stale.
         """
         chain = info.mapping.chains.get(queue)
         for pause_s in _ROUTE_PAUSES_S:
@@ -132,12 +138,12 @@ class Owners:
             if has_route:
                 return routed
         raise Refused(
-            ResponseCode.SERVICE_NOT_AVAILABLE, f"no replica group that runs has queue {queue} of {info.name}"
+            ResponseCode.SERVICE_NOT_AVAILABLE, f"no running replica group owns queue {queue} of topic {info.name}"
         )
 
     async def request(self, topic: str, group: str, command: Command) -> Command:
-        """One request to another group, or to this one's leader. Raises `Refused` when no answer comes."""
-        code, why = ResponseCode.SERVICE_NOT_AVAILABLE, "it is not registered, or has no leader"
+        """Send a request to another replica group, or to this one's leader. Raises `Refused` without a response."""
+        code, why = ResponseCode.SERVICE_NOT_AVAILABLE, "it is not registered or has no leader"
         for address in await self._addresses(topic, group):
             try:
                 with trio.fail_after(REQUEST_TIMEOUT_S):
@@ -145,29 +151,31 @@ class Owners:
             except ConnectFailed as error:
                 why = error.message
             except (TrimqError, trio.TooSlowError):
-                why = f"{address} gave no answer, the outcome is unknown"
+                why = f"{address} did not respond, so the outcome is unknown"
                 if command.code in SEND_CODES and command.ext.get("lo") != "false":
                     code = ResponseCode.SYSTEM_ERROR
                 break
             else:
                 if response.code == ResponseCode.NO_PERMISSION and self._lacks_account():
-                    needed = "with accounts, all brokers need the same innerClientAuthenticationCredentials"
-                    raise Refused(response.code, f"{group} refuses {self._name}: {needed}")
-                # Our clients would take that group's leader for this one's.
+                    needed = "when accounts are enabled, all brokers need the same innerClientAuthenticationCredentials"
+                    raise Refused(response.code, f"{group} denied a request from {self._name}: {needed}")
+                # Drop the leader hints, which trimq's client would apply to this replica group.
                 return replace(response, ext={k: v for k, v in response.ext.items() if not k.startswith("leader")})
-        raise Refused(code, f"a part of {topic} is in {group}, which cannot be asked: {why}")
+        raise Refused(code, f"cannot reach replica group {group}, which holds part of topic {topic}: {why}")
 
     async def forward(self, command: Command, peer: str, topic: str, group: str) -> Command:
-        """Have another group serve a client's request."""
+        """Forward a client's request to another replica group."""
         hops = LogicalHeader.from_ext(command.ext).hops
         if hops >= HOPS_MAX:
-            raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"this queue of {topic} has moved: refresh the route")
+            raise Refused(
+                ResponseCode.SERVICE_NOT_AVAILABLE, f"this queue of topic {topic} has moved: refresh the route"
+            )
         ext = {"origin": peer, **command.ext, "hops": str(hops + 1)}
         response = await self.request(topic, group, replace(command, ext=ext))
         response.ext.setdefault("home", group)
         return response
 
     async def forward_to_owner(self, command: Command, peer: str, info: LogicalTopic, queue: int) -> Command:
-        """Have the queue's home serve it."""
+        """Forward a client's request to the queue's owner."""
         group = await self.next_owner(info, queue, shortcut="hops" not in command.ext)
         return await self.forward(command, peer, info.name, group)

@@ -1,13 +1,13 @@
 """The produce pipeline: one ordered list of steps for every message that a client sends.
 
-An entrance (send, batch, atomic send, reply, schedule; gRPC becomes a send) only decodes its request into a
-`PutMessage`. `Pipeline.validate` then runs `CHECKS`, which change nothing but the message, and `Pipeline.prepare` runs
-`STEPS`, which route it and may write to the log. A request with several messages validates all of them before it
+A request handler (send, batch, atomic send, reply, schedule) only decodes its request into a `PutMessage`. A gRPC call
+becomes a send. `Pipeline.validate` then runs `CHECKS`, which change nothing but the message, and `Pipeline.prepare`
+runs `STEPS`, which route it and may write to the log. A request with several messages validates all of them before it
 prepares any. The checks are in RocketMQ's order and use its response codes.
 
-The compiled path (`broker.log.plain_sends`) takes only sends for which every step is a no-op: it asks
-`Pipeline.idle` about the broker and `Topic.plain_sends` about the topic. The exception is the last step, which it
-has `Pipeline.defer_all` run for delayed and half messages.
+The compiled path (`broker.log.plain_sends`) accepts only sends for which every step is a no-op. It checks
+`Pipeline.idle` for the broker and `Topic.plain_sends` for the topic. The exception is the last step, which it runs
+through `Pipeline.defer_all` for delayed and half messages.
 """
 
 from __future__ import annotations
@@ -50,16 +50,16 @@ _WRITE: Final = 2
 
 @dataclass(frozen=True, slots=True)
 class Entrance:
-    """A kind of request that carries messages, and how it differs from a plain send."""
+    """A type of request that carries messages, and how it differs from a plain send."""
 
     name: str
     defers: bool = False
-    """Its message may be delayed or transactional."""
+    """Whether its message may be delayed or transactional."""
     closed: tuple[bytes, ...] = (names.RETRY_PREFIX.encode(), names.DLQ_PREFIX.encode())
-    """Prefixes of the consumer groups' topics that it must not name."""
+    """The prefixes of the retry and dead-letter topics that it must not send to."""
     closed_code: int = ResponseCode.NO_PERMISSION
     approved: bool = False
-    """Extensions have seen this message before."""
+    """Whether extensions have already accepted the message."""
 
 
 SEND: Final = Entrance("a send", defers=True, closed=())
@@ -70,18 +70,23 @@ SCHEDULE: Final = Entrance("a schedule")
 OCCURRENCE: Final = Entrance("a schedule", approved=True)
 
 Elements = list[BatchElement] | None
-"""The messages of a batch, whose `PutMessage` has their bytes as its body and no properties. None for one message, and
-for a batch that the compiled module has found plain."""
+"""The messages of a batch. The batch's `PutMessage` has their bytes as its body, and no properties.
+
+None for a single message, and for a batch in which the compiled module found no special properties.
+"""
 Step = Callable[["Pipeline", Entrance, Topic | None, PutMessage, Elements], None]
-"""The topic is None if this message is to create it. Raises `Refused`."""
+"""A check or step. The topic is None if this message will create it. Raises `Refused`."""
 
 
 BeforeStore = Callable[[str, str, bytes | memoryview, bytes, int], None]
-"""Shows extensions a client's message: its name in a refusal, topic, body, properties, flags. Raises `Refused`."""
+"""Passes a client's message to the extensions. Raises `Refused`.
+
+The arguments are a description of the message for error texts, its topic, body, properties and flags.
+"""
 
 
 class Pipeline:
-    """The pipeline of one replica; use it while the replica admits writes."""
+    """The produce pipeline of one replica. Use it only while the replica admits writes."""
 
     def __init__(
         self,
@@ -93,7 +98,7 @@ class Pipeline:
         defer: Callable[[PutMessage, dict[str, str]], None],
         spend_credit: Callable[[int], None],
     ) -> None:
-        """`defer` turns a message into a delayed or half one; `spend_credit` charges bytes to compaction."""
+        """`defer` turns a message into a delayed or half message. `spend_credit` charges bytes to compaction."""
         self._config = config
         self._admission = admission
         self._store = store
@@ -102,7 +107,7 @@ class Pipeline:
         self._spend_credit = spend_credit
 
     def validate(self, entrance: Entrance, message: PutMessage, batch: Elements = None) -> None:
-        """Raise `Refused` unless the message may be stored. Removes the properties that only a broker may set."""
+        """Raise `Refused` unless the message may be stored. Remove the properties that only a broker may set."""
         topic = self._admission.view.topic(message.topic)
         for check in self.CHECKS:
             check(self, entrance, topic, message, batch)
@@ -114,15 +119,15 @@ class Pipeline:
             step(self, entrance, topic, message, batch)
 
     def idle(self) -> bool:
-        """Whether the broker's state gives no step anything to do."""
+        """Return whether no step has work to do, as far as the broker's state is concerned."""
         writable = self._config.permission & _WRITE and not self._store.closed_to_producers
         return bool(writable) and self._before_store is None
 
     def defer_all(self, sends: Iterable[tuple[bytes, int, bytes, int, int]]) -> list[PutMessage]:
-        """Run the one step that has work to do for special sends of the compiled path; the results have no bodies.
+        """Run the deferral step for the compiled path's special sends, and return them as messages without bodies.
 
-        `sends`: topic, queue id, properties, flags and reconsume times. Stops before the first that needs another step
-        or its producer group, or that is refused.
+        Each send is a tuple of topic, queue id, properties, flags and reconsume times. Stop before the first send that
+        needs another step or its producer group, or that is rejected.
         """
         messages: list[PutMessage] = []
         for topic, queue_id, raw, sys_flag, reconsume_times in sends:
@@ -138,7 +143,7 @@ class Pipeline:
         return messages
 
     def reads_elements(self, name: bytes) -> bool:
-        """Whether a step needs the messages of a batch for this topic even if none has a special property."""
+        """Return whether a batch for this topic must be unpacked even if no message in it has a special property."""
         topic = self._admission.view.topic(name)
         return self._before_store is not None or (topic is not None and (topic.compacted or topic.prioritised))
 
@@ -147,14 +152,12 @@ class Pipeline:
     def _writable(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         config = self._config
         if not config.permission & _WRITE:
-            raise Refused(
-                ResponseCode.NO_PERMISSION, f"the broker {config.broker_name} is read only (brokerPermission)"
-            )
+            raise Refused(ResponseCode.NO_PERMISSION, f"broker {config.broker_name} is read-only (brokerPermission)")
         if self._store.closed_to_producers and not names.is_derived(message.topic.decode()):
             raise Refused(
                 ResponseCode.SERVICE_NOT_AVAILABLE,
-                f"the disk of {config.broker_name} is nearly full (diskReserveBytes): sends go on when there is room"
-                " again",
+                f"the disk of {config.broker_name} is nearly full (diskReserveBytes): sends are rejected until "
+                "space is freed",
             )
         if topic is not None and message.refusal is None and is_read_only(self._admission, topic):
             # A message in transit was accepted before its queue moved.
@@ -167,25 +170,26 @@ class Pipeline:
             try:
                 names.check_topic(name)
             except BadName as error:
-                raise Refused(ResponseCode.INVALID_PARAMETER, f"bad topic name: {error}") from None
+                raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid topic name: {error}") from None
         if names.is_reserved(name):
-            raise Refused(ResponseCode.NO_PERMISSION, f"topic {name} is reserved for the system: send to another one")
+            raise Refused(ResponseCode.NO_PERMISSION, f"topic {name} is reserved for the system: send to another topic")
         if message.topic.startswith(entrance.closed):
             raise Refused(
-                entrance.closed_code, f"topic {name} is reserved for a consumer group: {entrance.name} cannot go there"
+                entrance.closed_code,
+                f"topic {name} is reserved for a consumer group and cannot be the target of {entrance.name}",
             )
         if topic is not None and message.queue_id >= topic.write_count and message.queue_id >= topic.read_count:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"queueId {message.queue_id} is out of range: topic {name} has queues 0 to {topic.queue_count - 1},"
-                " refresh the route",
+                f"queueId {message.queue_id} is out of range (topic {name} has queues 0 to "
+                f"{topic.queue_count - 1}): refresh the route",
             )
 
     def _size(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         if (size := len(message.properties)) > properties.MAX_BYTES:
-            raise illegal(f"properties of {size} bytes are over the limit of {properties.MAX_BYTES}")
+            raise illegal(f"properties of {size} bytes exceed the limit of {properties.MAX_BYTES}")
         if (size := len(message.body)) > self._config.max_message_bytes:
-            raise illegal(f"body of {size} bytes is over maxMessageSize, {self._config.max_message_bytes}")
+            raise illegal(f"body of {size} bytes exceeds maxMessageSize ({self._config.max_message_bytes})")
 
     def _properties(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         marks = properties.marks_for(message.topic.decode())
@@ -194,7 +198,7 @@ class Pipeline:
         else:
             batch[:] = [BatchElement(one.body, properties.without(one.properties, *marks), one.flag) for one in batch]
         if not entrance.defers and any(is_deferred(each.properties) for each in batch or (message,)):
-            raise illegal(f"{entrance.name} cannot hold delayed or transactional messages: send those one by one")
+            raise illegal(f"{entrance.name} cannot contain delayed or transactional messages: send them individually")
 
     def _key(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
         if topic is not None and topic.compacted:
@@ -209,11 +213,11 @@ class Pipeline:
                 continue
             if topic is not None and (reason := conflict(topic, Use.TIME_TO_LIVE)):
                 raise illegal(reason)
-            # A consumer must be able to send back whatever an earlier version stored.
+            # A consumer must be able to send back any value that an earlier version stored.
             if expiry_ms(each.properties) is None and not names.is_derived(message.topic.decode()):
                 raise illegal(
-                    f"{properties.EXPIRES}={expires[:30].decode(errors='replace')} is no time in milliseconds since"
-                    f" 1970: now is {self._admission.log_time()}",
+                    f"{properties.EXPIRES}={expires[:30].decode(errors='replace')} is not a Unix time in "
+                    f"milliseconds (the current time is {self._admission.log_time()})",
                 )
 
     def _extensions(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
@@ -226,7 +230,10 @@ class Pipeline:
             self._before_store(about, name, each.body, each.properties, message.sys_flag)
 
     def _is_duplicate(self, message: PutMessage) -> bool:
-        """A retry gets its first response. After a refusal its producer would resend it in parts, newly numbered."""
+        """Return whether the message is a retry of a stored one, which must get its original response.
+
+        If an extension rejected it, the producer would resend it in parts with new sequence numbers.
+        """
         if message.sequence is None:
             return False
         producer, epoch, first, _ = message.sequence
@@ -238,7 +245,7 @@ class Pipeline:
     # --- steps
 
     def _priority(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
-        """Choose the queue by priority, unless the message has to stay in order with others or is a copy."""
+        """Choose the queue by priority, unless the message has an order key or is an import."""
         if topic is None or not topic.prioritised or imports.is_import(message.producer_group):
             return
         queues = set()
@@ -247,16 +254,19 @@ class Pipeline:
             priority = None if properties.SHARDING_KEY in found else properties.priority_of(found)
             queues.add(message.queue_id if priority is None else min(priority, topic.write_count - 1))
         if len(queues) > 1:
-            raise illegal(f"a batch goes to one queue, so in {topic.name} its messages need the same priority")
+            raise illegal(
+                f"all messages in a batch for topic {topic.name} must have the same priority, because a batch goes to "
+                "one queue"
+            )
         (message.queue_id,) = queues
 
     def _credit(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
-        """Keep producers from outrunning compaction."""
+        """Apply backpressure, so that producers do not outrun compaction."""
         if topic is not None and topic.compacted:
             self._spend_credit(len(message.body) + len(message.properties) + len(batch or (message,)) * RECORD_BYTES)
 
     def _note_expiry(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
-        """From a topic's first message with a time to live on, its readers look for that property."""
+        """Mark a topic at its first message with a time to live. From then on, reads check for expiry."""
         if _EXPIRES not in (message.properties if batch is None else bytes(message.body)) or message.refusal:
             return
         admission, name = self._admission, message.topic.decode()
@@ -269,7 +279,7 @@ class Pipeline:
             admission.put_ops([ProgressPut(EXPIRING, each, 1) for each in (name, names.RETRY_PREFIX)])
 
     def _defer(self, entrance: Entrance, topic: Topic | None, message: PutMessage, batch: Elements) -> None:
-        """Turn the message into a half message, or one that waits for its time, if its properties say so."""
+        """Turn the message into a half or delayed message if its properties request that."""
         if entrance.defers and _may_defer(message.properties):
             self._defer_message(message, properties.parse(message.properties))
 
@@ -277,12 +287,12 @@ class Pipeline:
 
 
 def _may_defer(raw: bytes) -> bool:
-    """Four scans of a short string are cheaper than parsing it; only the few that match are parsed."""
+    """Return whether the properties need parsing. Four scans of a short string are cheaper than a parse."""
     return any(map(raw.__contains__, properties.SPECIAL))
 
 
 def is_deferred(raw: bytes) -> bool:
-    """Whether these properties are those of a delayed or a half message."""
+    """Return whether these properties belong to a delayed or half message."""
     if not _may_defer(raw):
         return False
     found = properties.parse(raw)

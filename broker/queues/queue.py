@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 __all__ = ["YOUNG_BYTES", "LocalQueue", "Queue", "QueueContext", "QueueReader"]
 
 YOUNG_BYTES: Final = 256 << 20
-"""The largest distance from a young queue's first message to the end of the log."""
+"""The maximum distance from a young queue's first message to the end of the log (see `Queue.young`)."""
 
 
 class QueueReader(Protocol):
@@ -63,9 +63,10 @@ class QueueContext:
 
 
 class Queue(ABC):
-    """One queue of one version of a topic. Look it up again after an `await`: a logical queue may have moved.
+    """One queue of one version of a topic.
 
-    Coroutines raise `OSError` or `StoreError` if the disk fails, and `Refused` if another replica group does.
+    Look it up again after an `await`, because a logical queue may have moved. Coroutines raise `OSError` or
+    `StoreError` if the disk fails, and `Refused` if a request to another replica group fails.
     """
 
     __slots__ = ("_context", "broker_name", "key", "number", "topic")
@@ -75,50 +76,51 @@ class Queue(ABC):
         self.topic = topic
         self.number = number
         self.key = key_of(topic.tid, number)
-        """The key of its consumer offsets, locks and in-flight messages."""
+        """The key for the queue's consumer offsets, locks and in-flight messages."""
         self.broker_name = broker_name
-        """The replica group in the name that clients have for it."""
+        """The broker name under which clients address the queue."""
 
     @abstractmethod
     def bounds(self) -> tuple[int, int]:
-        """The first offset that is not known to have expired, and the offset after the last committed message."""
+        """Return the first offset not known to have expired, and the offset after the last committed message."""
 
     @abstractmethod
     def pending_end(self) -> int:
-        """The end including uncommitted messages. Raises `NotLeading`."""
+        """Return the end offset, including uncommitted messages. Raises `NotLeading`."""
 
     @abstractmethod
     def count_from(self, offset: int) -> int:
-        """The number of messages from `offset` to the end."""
+        """Return the number of messages from `offset` to the end."""
 
     @abstractmethod
     def position_of(self, offset: int) -> int:
-        """The log position of a recent message, else 0."""
+        """Return the log position of a recent message, or 0 for an older one."""
 
     @property
     @abstractmethod
     def tail(self) -> LocalQueue:
-        """The physical queue that takes its new messages."""
+        """The physical queue that receives new messages."""
 
     @abstractmethod
     def stored_at(self, offset: int) -> tuple[int, int] | None:
-        """The key and the offset of a message in this replica group's index; None if another one stores it."""
+        """Return a message's key and offset in the local index, or None if another replica group stores it."""
 
     @property
     def has_moved(self) -> bool:
-        """Whether it came here from another replica group, so that this group's log has only a part of its history."""
+        """Whether the queue came from another replica group, so that the local log has only part of its history."""
         return False
 
     def is_remote(self, offset: int) -> bool:
-        """Whether a fetch at this offset queries another replica group."""
+        """Return whether a fetch at this offset queries another replica group."""
         return False
 
     def read(
         self, reader: QueueReader, wanted: Selection, offset: int, count: int, max_bytes: int, *, counted: bool = True
     ) -> Found | None:
-        """Messages for a consumer, from memory; None if they have to be fetched. Raises an extension's `Refused`.
+        """Read messages for a consumer from memory, or return None if they must be fetched.
 
-        `counted` is False if the caller may not deliver them all, and counts for itself.
+        Pass `counted=False` if the caller may not deliver all of them and updates the counters itself. Raises `Refused`
+        if an extension rejects the read.
         """
         found = self._read(reader, wanted, offset, count, max_bytes)
         return self._count(reader, found) if counted and found is not None else found
@@ -126,7 +128,7 @@ class Queue(ABC):
     async def fetch(
         self, reader: QueueReader, wanted: Selection, offset: int, count: int, max_bytes: int, *, counted: bool = True
     ) -> Found:
-        """Like `read`, from wherever the messages are."""
+        """Like `read`, but read from disk or from another replica group if necessary."""
         found = await self._fetch(reader, wanted, offset, count, max_bytes)
         return self._count(reader, found) if counted else found
 
@@ -143,10 +145,10 @@ class Queue(ABC):
 
     @abstractmethod
     async def fetch_stored(self, group: str, offset: int, count: int, max_bytes: int) -> Found:
-        """Unfiltered messages that were delivered to a consumer group before, for retries and dead letters."""
+        """Fetch messages without filtering, to copy already delivered ones as retries and dead letters."""
 
     async def time_at(self, group: str, offset: int) -> int:
-        """The store time of a message, for a report on a consumer group; 0 if it is not kept."""
+        """Return a message's store time for a consumer group report, or 0 if the message no longer exists."""
         if (stored := self.stored_at(offset)) is not None:
             return await self._context.store.store_time(*stored)
         found = await self.fetch_stored(group, offset, 1, 1)
@@ -154,28 +156,31 @@ class Queue(ABC):
 
     @abstractmethod
     async def first_offset(self) -> int:
-        """The offset of the oldest message that is kept, or the end."""
+        """Return the offset of the oldest retained message, or the end if there is none."""
 
     @abstractmethod
     async def offset_at(self, time_ms: int, *, upper: bool = False) -> int:
-        """The first offset stored at or after a time, or the end. With `upper`, the last one at or before it."""
+        """Return the first offset stored at or after a time, or the end.
+
+        With `upper`, return the last offset stored at or before that time.
+        """
 
     @abstractmethod
     async def earliest_time(self) -> int:
-        """The store time of the oldest message, or -1."""
+        """Return the store time of the oldest message, or -1."""
 
     @abstractmethod
     def young(self) -> bool | None:
-        """Whether a new consumer group reads it from its first message by default. None: await `is_young` first.
+        """Return whether a new consumer group starts at the first message by default, or None if `is_young` is needed.
 
-        That is RocketMQ's rule, so that whoever subscribes to a new topic misses nothing: the queue still begins at
-        offset 0, near the end of its log. The log decides, so every leader says the same. A retry topic holds the
-        group's own work, and is always read whole.
+        This is RocketMQ's rule, which ensures that a subscriber to a new topic misses nothing. A queue is young if it
+        still starts at offset 0 and that message is near the end of the log. The result depends only on the log, so it
+        is the same under every leader. A retry topic holds the group's own work and is always read in full.
         """
 
     @abstractmethod
     async def is_young(self, group: str) -> bool:
-        """Like `young`, for a consumer group that has no offset here."""
+        """Like `young`, but do I/O if necessary. `group` is a consumer group without an offset in this queue."""
 
 
 class LocalQueue(Queue):
@@ -188,7 +193,7 @@ class LocalQueue(Queue):
         self._store = context.store
         self._index = context.store.queues
         self._first_position: int | None = None
-        """The log position of offset 0, once it was read from disk."""
+        """The log position of offset 0, cached after it is read from disk."""
 
     def bounds(self) -> tuple[int, int]:
         return self._index.first_offset(self.key), self._index.next_offset(self.key)
@@ -252,7 +257,7 @@ class LocalQueue(Queue):
         return await self._store.earliest_store_time(self.key)
 
     async def latest_time(self) -> int:
-        """The store time of the newest message, or 0."""
+        """Return the store time of the newest message, or 0."""
         first, end = self.bounds()
         return await self._store.store_time(self.key, end - 1) if end > first else 0
 
@@ -277,7 +282,7 @@ class LocalQueue(Queue):
             try:
                 words = await self._index.units(self.key, 0, 1)
             except LookupError:
-                continue  # retention took it meanwhile, which the bounds show
+                continue  # retention has deleted it, and the next pass sees the new bounds
             if words:
                 self._first_position = words[0]
         return young

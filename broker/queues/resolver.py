@@ -1,4 +1,4 @@
-"""Finds the `Queue` for a topic and a number, or reports that another replica group has to serve it."""
+"""Resolves a topic and queue number to a `Queue`, or reports that another replica group must serve it."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class QueueElsewhere(Exception):
     """Another replica group owns the queue, or it is being moved. The dispatcher forwards the request."""
 
     def __init__(self, topic: str, number: int) -> None:
-        super().__init__(f"queue {number} of {topic} is not served here")
+        super().__init__(f"queue {number} of topic {topic} is not served by this replica group")
         self.topic = topic
         self.number = number
         self.ext: Mapping[str, str] = {}
@@ -30,16 +30,16 @@ class QueueElsewhere(Exception):
 
 
 class Queues:
-    """The queues of one replica. They are cached, so that a request creates none."""
+    """The queues of one replica. `Queue` objects are cached, so that requests do not allocate them."""
 
     def __init__(self, context: QueueContext, owners: Owners) -> None:
         self.owners = owners
         self.on_changed: list[Callable[[Mapping[int, int]], None]] = []
-        """Called with the keys of queues that got messages, arrived or left."""
+        """Called with the keys of queues that received messages, or that moved to or from this replica group."""
         self.on_arrived: list[Callable[[Sequence[ChainedQueue]], None]] = []
         """Called on the leader with the logical queues that another replica group has just handed over."""
         self.requested: set[int] = set()  # membership only
-        """The ids of the topics whose logical queues a client has asked for here."""
+        """The ids of the topics whose logical queues clients have requested from this replica."""
         self._context = context
         self._state = state = context.state
         self._cache: dict[int, Queue] = {}
@@ -51,26 +51,28 @@ class Queues:
         self._topics_changed()
 
     def is_logical(self, name: str) -> bool:
-        """Whether a topic has logical queues, in the leader's view."""
+        """Return whether a topic has logical queues, in the leader's view."""
         return isinstance(self._context.admission.view.topic(name.encode(errors="replace")), LogicalTopic)
 
     def count_logical(self) -> int:
-        """The number of applied topics with logical queues."""
+        """Return the number of applied topics with logical queues."""
         return len(self._logical)
 
     def check_unmoved(self, topic: Topic) -> None:
-        """Raise `Refused` if a queue is between two replica groups, or has moved since `topic` was looked up."""
+        """Raise `Refused` if any of the topic's queues is being handed over, or moved since `topic` was looked up."""
         if isinstance(topic, LogicalTopic):
             newest = self._context.admission.view.tables.topics.by_id.get(topic.tid)
             if topic.mapping.leaving or newest != topic:
-                raise Refused(ResponseCode.SERVICE_NOT_AVAILABLE, f"queues of {topic.name} are being moved: try again")
+                raise Refused(
+                    ResponseCode.SERVICE_NOT_AVAILABLE, f"queues of topic {topic.name} are being moved: try again"
+                )
 
     def broker_name(self, topic: Topic) -> str:
-        """The replica group in the names that clients have for a topic's queues."""
+        """Return the broker name under which clients address a topic's queues."""
         return LOGICAL_GROUP if isinstance(topic, LogicalTopic) else self._context.broker_name
 
     def resolve(self, topic: Topic, number: int) -> Queue:
-        """Raises `QueueElsewhere`, or `Refused` for a logical queue that does not exist."""
+        """Return a queue. Raises `QueueElsewhere`, or `Refused` for a logical queue that does not exist."""
         queue = self._queue(topic, number)
         if type(queue) is ChainedQueue:
             self.requested.add(topic.tid)
@@ -84,13 +86,13 @@ class Queues:
         raise QueueElsewhere(topic.name, number)
 
     def find(self, key: int) -> Queue | None:
-        """The queue with this key; None if its topic was deleted or it is not served here now."""
+        """Return the queue with this key, or None if its topic was deleted or it is not currently served here."""
         admission = self._context.admission
         topic = (admission.view.tables.topics if admission.admitting else self._state.topics).by_id.get(tid_of(key))
         return None if topic is None else self._queue(topic, queue_of(key))
 
     def served(self, topic: Topic) -> Sequence[Queue]:
-        """The readable queues of a topic that this replica group serves now."""
+        """Return the readable queues of a topic that this replica group currently serves."""
         numbers = topic.mapping.owned if isinstance(topic, LogicalTopic) else range(topic.read_queues)
         return [queue for number in numbers if (queue := self._queue(topic, number)) is not None]
 
@@ -104,7 +106,7 @@ class Queues:
         return queue
 
     def chained(self, topic: Topic, number: int) -> ChainedQueue | None:
-        """A logical queue is served once its arrival is applied, and until its seal is admitted."""
+        """Return a logical queue, or None. It is served from when its arrival is applied until its seal is admitted."""
         applied, admission = self._state.topics.by_id.get(topic.tid), self._context.admission
         if not isinstance(applied, LogicalTopic) or (chain := applied.mapping.owned.get(number)) is None:
             return None
@@ -120,7 +122,7 @@ class Queues:
         return queue
 
     async def sealed_times(self, topic: Topic) -> dict[int, int]:
-        """For each empty open chain item, by physical queue: when the last message before it was stored."""
+        """Map the physical queue of each empty open mapping item to the store time of the last message before it."""
         times: dict[int, int] = {}
         with trio.move_on_after(WAIT_S):
             for queue in self.served(topic) if isinstance(topic, LogicalTopic) else ():
@@ -129,7 +131,7 @@ class Queues:
         return times
 
     def physical(self, topic: LogicalTopic, number: int) -> LocalQueue:
-        """One physical queue of a topic with logical queues."""
+        """Return one physical queue of a topic with logical queues."""
         return LocalQueue(self._context, topic, number)
 
     def _touched(self, touched: Mapping[int, int]) -> None:
@@ -169,7 +171,7 @@ class Queues:
         removed = {key: 0 for key in self._cache if tid_of(key) == tid}
         for key in removed:
             del self._cache[key]
-        self.notify(removed)  # requests that wait there must not miss a successor's messages
+        self.notify(removed)  # waiting requests must not miss the messages of a recreated topic
 
 
 def _owned_since(topic: LogicalTopic | None, number: int, generation: int) -> bool:

@@ -1,8 +1,8 @@
-"""Keeps the subscription records in step with what consumers do, and carries them between replica groups.
+"""Keeps subscription records up to date with what consumers do, and copies them between replica groups.
 
-A subscription is created by a group's first pull, pop or commit in a topic. It notes where the topic's queues end at
-that moment, so a queue without a committed offset has a defined start: that end, or its first message if it was added
-later. The filter and the mode follow the consumers, with at most one write a second.
+A consumer group's first pull, pop or commit in a topic creates its subscription. The record holds the end offsets of
+the topic's queues at that moment, so a queue without a committed offset has a defined start: that end, or the first
+message if the queue was added later. Changes of filter and mode are written at most once per second.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ __all__ = ["SubscriptionRegistry", "Usage", "check_binding"]
 
 FLUSH_S: Final = 1.0
 OPS_MAX: Final = 64
-"""Records in one entry."""
+"""The maximum number of records in one entry."""
 
 
 class Usage(NamedTuple):
@@ -55,7 +55,7 @@ class Usage(NamedTuple):
 
 
 class SubscriptionRegistry(Component):
-    """The subscriptions of one replica group. Methods that write raise as `Admission.put_ops`."""
+    """The subscriptions of one replica group. Methods that write raise the same errors as `Admission.put_ops`."""
 
     def __init__(self, config: BrokerConfig, admission: Admission, queues: Queues) -> None:
         self._config = config
@@ -63,10 +63,10 @@ class SubscriptionRegistry(Component):
         self._state = admission.state
         self._queues = queues
         self._observed: dict[str, dict[str, Usage]] = {}
-        """The latest usage by group and topic, so that a request like the one before costs two lookups."""
+        """The latest usage by group and topic, so that a request with unchanged usage costs two lookups."""
         self._changed: dict[tuple[int, str], Usage] = {}
         self._wake = trio.Event()
-        self.look_elsewhere: Callable[[str], Awaitable[None]] | None = None
+        self.fetch_remote: Callable[[str], Awaitable[None]] | None = None
         """Copies a topic's subscriptions from the other replica groups."""
         self._state.on_topics.append(self._observed.clear)
         self._state.on_groups.append(self._observed.clear)
@@ -78,7 +78,7 @@ class SubscriptionRegistry(Component):
         return self._admission.view.tables if self._admission.admitting else self._state.tables
 
     def get(self, group: GroupInfo, topic: Topic) -> Subscription | None:
-        """A group's subscription to a topic, stored or implied by its offsets."""
+        """Return a group's subscription to a topic, whether stored or implied by its offsets."""
         tables = self._tables
         found = tables.subscriptions.get(group.gid, topic.name)
         if found is None:
@@ -88,25 +88,28 @@ class SubscriptionRegistry(Component):
         return found
 
     def start(self, group: str, topic: Topic, queue: int) -> int | None:
-        """Where a group starts in a queue without a committed offset; 0 stands for the first message that is kept.
+        """Return where a group starts in a queue without a committed offset. 0 means the oldest retained message.
 
-        None if the group has no subscription, or leaves the choice to its client.
+        Return None if the group has no subscription, or leaves the choice to its client.
         """
         info = self._tables.groups.get(group)
         found = self.get(info, topic) if info is not None and self._is_tracked(group, topic.name) else None
         return None if found is None else found.start_of(queue)
 
     async def adopt(self, group: str, name: str) -> None:
-        """Get a group's subscription from the other replica groups, if starting without it could skip messages."""
+        """Fetch a group's subscription from the other replica groups if starting without it could skip messages."""
         topic, info = self._state.topics.get(name.encode()), self._tables.groups.get(group)
-        if topic is None or self.look_elsewhere is None or not self._is_tracked(group, name):
+        if topic is None or self.fetch_remote is None or not self._is_tracked(group, name):
             return
         unknown = info is None or (self.get(info, topic) is None and self.by_pattern(info, name) is None)
         if unknown and any(queue.count_from(0) for queue in self._queues.served(topic)):
-            await self.look_elsewhere(name)
+            await self.fetch_remote(name)
 
     def pattern(self, group: GroupInfo, pattern: str) -> Subscription | None:
-        """A group's subscription to a pattern. Its time is among the group's settings, where all releases keep it."""
+        """Return a group's subscription to a pattern.
+
+        Its start time is stored in the group's settings, which every release preserves.
+        """
         since_ms = group.settings.get(SINCE + pattern)
         if since_ms is None:
             return None
@@ -117,17 +120,17 @@ class SubscriptionRegistry(Component):
         return {name: each for name in patterns_of(group.settings) if (each := self.pattern(group, name)) is not None}
 
     def by_pattern(self, group: GroupInfo, topic: str) -> Subscription | None:
-        """The group's oldest subscription to a pattern that matches a topic."""
+        """Return the group's oldest pattern subscription that matches a topic."""
         found = [each for pattern, each in self._patterns(group).items() if fnmatchcase(topic, pattern)]
         return min(found, key=lambda each: each.since_ms) if found and self.is_matchable(topic) else None
 
     def is_matchable(self, topic: str) -> bool:
-        """Whether patterns apply to a topic."""
+        """Return whether patterns can match a topic."""
         config = self._config
         return names.is_users_topic(topic, config.cluster_name, config.broker_name) and topic != config.trace_topic_name
 
     def topics(self, group: GroupInfo) -> list[Topic]:
-        """The topics in which a group has a record or offsets, or that match one of its patterns; by id."""
+        """Return the topics in which a group has a record or offsets, or that match its patterns, sorted by id."""
         topics = self._state.topics
         found = [topics.by_id.get(tid) for tid in {tid_of(key) for key in self._state.offsets.of_group(group.gid)}]
         found += [topics.get(name.encode()) for name in self._state.tables.subscriptions.topics(group.gid)]
@@ -137,7 +140,7 @@ class SubscriptionRegistry(Component):
         return [by_id[tid] for tid in sorted(by_id)]
 
     def subscribers(self, topic: Topic) -> list[GroupInfo]:
-        """The consumer groups that subscribe to a topic, by name or by a pattern."""
+        """Return the consumer groups that subscribe to a topic, by name or by pattern."""
         return [
             group
             for group in self._state.groups.all()
@@ -148,22 +151,22 @@ class SubscriptionRegistry(Component):
     def _is_tracked(group: str, topic: str) -> bool:
         return not (names.is_derived(topic) or names.is_system_group(group))
 
-    # --- following consumers
+    # --- tracking consumers
 
     def is_known(self, group: str, topic: str) -> bool:
-        """Whether a subscription was observed in this term; if not, it may exist all the same."""
+        """Return whether a subscription was observed in this term. If not, it may still exist."""
         return topic in self._observed.get(group, ())
 
     def is_current(self, group: str, topic: str, mode: ConsumeMode, expression: str) -> bool:
-        """Whether this is the usage that was last observed."""
+        """Return whether the mode and expression match the last observed usage."""
         topics = self._observed.get(group)
         usage = None if topics is None else topics.get(topic)
         return usage is not None and usage.mode == mode and usage.expression == expression
 
     def observe(self, group: str, topic: str, usage: Usage, start: StartPolicy, *, spelled: str | None = None) -> None:
-        """A member reads a topic: create the subscription, or update its filter and mode.
+        """Record that a member reads a topic: create the subscription, or update its filter and mode.
 
-        `spelled` is the expression in the member's requests, if it leaves the filter to its heartbeats.
+        `spelled` is the expression in the member's requests, for a member that declares its filter in heartbeats.
         """
         self.check_unbound(group)
         if self._is_tracked(group, topic) and not self.ensure(group, topic, usage, start):
@@ -172,19 +175,19 @@ class SubscriptionRegistry(Component):
         self._observed.setdefault(group, {})[topic] = usage if spelled is None else usage._replace(expression=spelled)
 
     def check_unbound(self, group: str) -> None:
-        """Raise `Refused` for an ordinary consumer of a group that consumes lite topics: it would break their order."""
+        """Raise `Refused` if the group is bound to lite topics, whose order an ordinary consumer would break."""
         if parent := bound_topic(self._tables.groups.get(group)):
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"consumer group {group} consumes the lite topics of {parent}: use a lite consumer, or another group",
+                f"consumer group {group} is bound to the lite topics of {parent}: use a lite consumer or another group",
             )
 
     def forget(self, group: str) -> None:
-        """A member's heartbeat changed: observe the group's next requests again."""
+        """Clear the cached usage of a group after a member's heartbeat has changed."""
         self._observed.pop(group, None)
 
     def ensure(self, group: str, name: str, usage: Usage, start: StartPolicy) -> bool:
-        """Create a subscription unless the group has one; returns whether it did."""
+        """Create a subscription unless the group has one. Return whether it was created."""
         topic = self._admission.view.topic(name.encode())
         if topic is None or not self._is_tracked(group, name):
             return False
@@ -192,7 +195,7 @@ class SubscriptionRegistry(Component):
         if self.get(info, topic) is not None:
             return False
         if start == "last" and self.by_pattern(info, name) is not None:
-            start = "client"  # it starts at the pattern's time
+            start = "client"  # start at the time of the pattern subscription
         ends = {} if start == "first" else {each.number: each.bounds()[1] for each in self._queues.served(topic)}
         created = usage.applied_to(Subscription(self._admission.log_time(), start, _by_number(ends)))
         self._admission.put_ops([created.op(info.gid, name)])
@@ -200,7 +203,7 @@ class SubscriptionRegistry(Component):
 
     @leader_task
     async def run_term(self) -> None:
-        """Log changed filters and modes while this replica leads."""
+        """Write changed filters and modes to the log while this replica is the leader."""
         self._observed.clear()
         while True:
             await self._wake.wait()
@@ -227,14 +230,14 @@ class SubscriptionRegistry(Component):
             del self._changed[gid, name]
 
     async def subscribe_pattern(self, group: str, pattern: str, wanted: Subscription) -> int:
-        """Store a subscription to a pattern, unless an older one stays. Returns the time since which it counts."""
+        """Store a subscription to a pattern, keeping an earlier start time. Return the effective start time."""
         info, key = self._admission.ensure_group(group), SINCE + pattern
         since_ms = min(int(info.settings.get(key, wanted.since_ms)), wanted.since_ms)
         settings = {**info.settings, key: since_ms}
         if len(patterns_of(settings)) > PATTERNS_MAX:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"consumer group {group} has used {PATTERNS_MAX} patterns, the limit: take another group",
+                f"consumer group {group} has reached the limit of {PATTERNS_MAX} patterns: use another group",
             )
         await self._admission.apply([replace(info, settings=settings), wanted.op(info.gid, pattern)])
         return since_ms
@@ -242,7 +245,7 @@ class SubscriptionRegistry(Component):
     # --- between replica groups
 
     def records(self, group: GroupInfo) -> Iterator[SubscriptionRecord]:
-        """A group's subscriptions, in no order."""
+        """Yield a group's subscriptions in no particular order."""
         state = self._state
         tids = {tid_of(key) for key in state.offsets.of_group(group.gid)}
         named = {topic.name for tid in tids if (topic := state.topics.by_id.get(tid)) is not None}
@@ -263,16 +266,16 @@ class SubscriptionRegistry(Component):
                 )
 
     async def merge(self, records: Sequence[SubscriptionRecord]) -> None:
-        """Add the subscriptions that are missing here; of two, the start of the older one counts.
+        """Add the subscriptions that are missing locally. If both sides have one, the older start wins.
 
-        Their topics need not exist. Raises `Refused` for a bad name before it stores anything.
+        The topics need not exist. Raises `Refused` for an invalid name before storing anything.
         """
         for record in records:
             try:
                 names.check_group(record.group)
                 (names.check_pattern if "*" in record.topic else names.check_topic)(record.topic)
             except names.BadName as error:
-                raise Refused(ResponseCode.INVALID_PARAMETER, f"bad subscription: {error}") from None
+                raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid subscription: {error}") from None
         for number, record in enumerate(records, 1):
             if self._is_tracked(record.group, record.topic):
                 await self._merge(record)
@@ -313,7 +316,7 @@ class SubscriptionRegistry(Component):
 
 
 def check_binding(state: GroupState, group: GroupInfo, topic: str) -> None:
-    """Raise `Refused` unless a group may be bound to the lite topics of this parent, or with "" stay unbound."""
+    """Raise `Refused` unless a group may be bound to this parent's lite topics, or stay unbound if `topic` is ""."""
     bound = bound_topic(group)
     if topic == bound:
         return
@@ -321,10 +324,12 @@ def check_binding(state: GroupState, group: GroupInfo, topic: str) -> None:
     if bound:
         reason = f"is bound to the lite topics of {bound}"
     elif others or pop_retries(state.tables, group.name, topic) is not None:
-        reason = f"is an ordinary consumer of {min(others, default=topic)}"
+        reason = f"already consumes {min(others, default=topic)} as an ordinary topic"
     else:
         return
-    raise Refused(ResponseCode.INVALID_PARAMETER, f"consumer group {group.name} {reason}: use another, or delete it")
+    raise Refused(
+        ResponseCode.INVALID_PARAMETER, f"consumer group {group.name} {reason}: use another group, or delete this one"
+    )
 
 
 def _by_number(ends: dict[int, int]) -> tuple[int, ...]:

@@ -1,1 +1,1 @@
-"""Requests of operators and their tools, one module per area."""
+"""Administrative requests, one module per area."""

@@ -1,10 +1,10 @@
-"""Operators' requests on accounts: RocketMQ's ACL 2.0 (3001 to 3010), its ACL 1.0 (50 to 53), and the trail (9009).
+"""Account administration: RocketMQ's ACL 2.0 and ACL 1.0 requests, and the audit trail.
 
-All of them change the same entries of the log (`broker.metadata.accounts`). Responses to these never hold a secret.
+Both ACL versions change the same records in the log (`broker.metadata.accounts`). Responses never contain a secret.
 
-The first account must be an admin: from then on everybody has to log in. It is made on the broker's own machine, like
-everything that changes configuration, or by `initAuthenticationUser`. A group whose members do not all know accounts
-gets none: the first one raises its feature level, when each member has said that it does.
+Creating the first account turns authentication on, so it must be an admin. It is created from the broker's own machine,
+like any configuration change, or by `initAuthenticationUser`. It raises the replica group's feature level, and is
+therefore rejected until every replica has reported that it supports accounts.
 """
 
 from __future__ import annotations
@@ -41,14 +41,14 @@ __all__ = ["AccountAdmin"]
 
 log = logging.getLogger(__name__)
 
-LOOK = Policy("Cluster:*", ("Get",))
+INSPECT_POLICY = Policy("Cluster:*", ("Get",))
 """The rights that `trimq account create --look` grants."""
-FIRST_AGAIN_S = 1.0
+CREATE_RETRY_S = 1.0
 IN_USE_S = 3_600.0
-"""An older secret that was seen within this time is not taken away without being asked for."""
+"""An older secret that was used within this time is revoked only with `force`."""
 
 SETTINGS_MAX = 200
-"""Characters of changed settings in a line of the trail."""
+"""The maximum number of characters of changed settings in one audit record."""
 _NAMED = (
     "topic",
     "groupName",
@@ -61,7 +61,7 @@ _NAMED = (
     "strategy",
     "attributes",
 )
-"""Ext fields that say what an operator's request is about."""
+"""The header fields that identify the subject of an administrative request."""
 
 
 class AccountAdmin(Feature):
@@ -76,22 +76,24 @@ class AccountAdmin(Feature):
 
     @route(RequestCode.AUTH_CREATE_USER, destructive=True)
     async def create_user(self, request: Request) -> bytes:
-        """Code 3001."""
+        """Create a user."""
         user = UserInfo.from_json(request.command.body)
         name = _valid(check_name, request.ext.get("username") or user.username or "")
         if not isinstance(user.password, str) or not user.password:
-            raise _bad(f"{name} has no password: answers never hold one, so a copied user needs a new one")
+            raise _bad(
+                f"user {name} needs a password (responses never contain passwords, so a copied user needs a new one)"
+            )
         secret = Secret(_valid(check_secret, user.password), self._clock.wall_ms())
         admin = _is_admin(user) or False
         if self._find(name) is not None:
-            raise _bad(f"the user {name} exists")
+            raise _bad(f"user {name} already exists")
         account = Account(name, (secret,), admin=admin, disabled=user.userStatus == "disable")
         await self.put(account, request, f"created {name}{' as an admin' if admin else ''}")
         return request.success()
 
     @route(RequestCode.AUTH_UPDATE_USER, destructive=True)
     async def update_user(self, request: Request) -> bytes:
-        """Code 3002: only what changes."""
+        """Update the fields of a user that the request sets."""
         user = UserInfo.from_json(request.command.body)
         old = self._existing(request.ext.get("username") or user.username or "")
         new, words = old, list[str]()
@@ -111,25 +113,25 @@ class AccountAdmin(Feature):
             new = replace(new, disabled=user.userStatus == "disable")
             words.append("disabled" if new.disabled else "enabled")
         if not words:
-            raise _bad("nothing to change: password, userType or userStatus is needed")
+            raise _bad("nothing to change: set password, userType or userStatus")
         await self.put(new, request, f"changed {old.name}: {', '.join(words)}")
         return request.success()
 
     @route(RequestCode.AUTH_DELETE_USER, destructive=True)
     async def delete_user(self, request: Request) -> bytes:
-        """Code 3003: with its policies."""
+        """Delete a user and its policies."""
         return await self._delete(request, request.ext.get("username", ""))
 
     @route(RequestCode.AUTH_GET_USER, right=LOGIN, destructive=True)
     async def get_user(self, request: Request) -> bytes:
-        """Code 3004: an empty body for an unknown one."""
+        """Return a user, or an empty body if it does not exist."""
         name = self._own_or_admin(request, request.ext.get("username", ""))
         account = self._state.accounts.by_name.get(name)
         return request.success(body=encode_body(self._user(account)) if account is not None else b"")
 
     @route(RequestCode.AUTH_LIST_USER, destructive=True)
     async def list_users(self, request: Request) -> bytes:
-        """Code 3005."""
+        """List the users whose names contain `filter`."""
         part = request.ext.get("filter", "")
         page, accounts = Page(request.ext), sorted(self._state.accounts.by_name.items())
         found = page.encoded((name, self._user(each)) for name, each in accounts if part in name)
@@ -139,7 +141,7 @@ class AccountAdmin(Feature):
 
     @route(RequestCode.AUTH_CREATE_ACL, RequestCode.AUTH_UPDATE_ACL, destructive=True)
     async def put_policies(self, request: Request) -> bytes:
-        """Codes 3006 and 3007: a policy for the same resource is replaced, the others stay."""
+        """Add policies to an account, replacing any existing policy for the same resource."""
         user = AclInfo.from_json(request.command.body)
         account = self._subject(request.ext.get("subject") or user.subject or "")
         try:
@@ -147,14 +149,14 @@ class AccountAdmin(Feature):
         except ValueError as problem:
             raise _bad(str(problem)) from None
         if not new:
-            raise _bad("the body names no policy")
+            raise _bad("the request body contains no policy")
         changed = replace(account, policies=merged(account.policies, new))
         await self.put(changed, request, f"changed {account.name}: {'; '.join(map(str, new))}")
         return request.success()
 
     @route(RequestCode.AUTH_DELETE_ACL, destructive=True)
     async def delete_policies(self, request: Request) -> bytes:
-        """Code 3008: those for one resource, or all."""
+        """Delete an account's policies for one resource, or all of them."""
         account = self._subject(request.ext.get("subject", ""))
         resource, kind = request.ext.get("resource", ""), request.ext.get("policyType", "")
         left = tuple(
@@ -168,7 +170,11 @@ class AccountAdmin(Feature):
 
     @route(RequestCode.AUTH_GET_ACL, right=LOGIN, destructive=True)
     async def get_policies(self, request: Request) -> bytes:
-        """Code 3009. With `action` and `resource`, ours: the broker's decision (from `address`), and its reason."""
+        """Return an account's policies.
+
+        As a trimq extension, if `action` and `resource` are given, return the broker's authorization decision for a
+        client at `address`, and the reason.
+        """
         subject = request.ext.get("subject", "")
         name = self._own_or_admin(request, subject.removeprefix("User:"))
         account = self._state.accounts.by_name.get(name)
@@ -179,7 +185,7 @@ class AccountAdmin(Feature):
 
     @route(RequestCode.AUTH_LIST_ACL, destructive=True)
     async def list_policies(self, request: Request) -> bytes:
-        """Code 3010."""
+        """List the policies of the accounts that match the subject and resource filters."""
         subject, resource = request.ext.get("subjectFilter", ""), request.ext.get("resourceFilter", "")
         page = Page(request.ext)
         found = page.encoded(
@@ -193,12 +199,12 @@ class AccountAdmin(Feature):
 
     @route(RequestCode.UPDATE_AND_CREATE_ACL_CONFIG, destructive=True)
     async def put_plain(self, request: Request) -> bytes:
-        """Code 50: create an account, or change what is given. Fields as in plain_acl.yml, lists joined by commas."""
+        """Create an account, or update the given fields. Fields are as in plain_acl.yml, with comma-separated lists."""
         ext = request.ext
         name = _valid(check_name, ext.get("accessKey", ""))
         old = self._find(name)
         if old is None and not ext.get("secretKey"):
-            raise _bad(f"the account {name} does not exist, and a new one needs a secretKey")
+            raise _bad(f"account {name} does not exist: pass a secretKey to create it")
         new = old or Account(name, ())
         if secret := ext.get("secretKey"):
             new = replace(new, secrets=(Secret(_valid(check_secret, secret), self._clock.wall_ms()),))
@@ -217,12 +223,12 @@ class AccountAdmin(Feature):
 
     @route(RequestCode.DELETE_ACL_CONFIG, destructive=True)
     async def delete_plain(self, request: Request) -> bytes:
-        """Code 51."""
+        """Delete the account with the given `accessKey`."""
         return await self._delete(request, request.ext.get("accessKey", ""))
 
     @route(RequestCode.GET_BROKER_CLUSTER_ACL_INFO, destructive=True)
     async def plain_version(self, request: Request) -> bytes:
-        """Code 52: as the version of a file, which tools compare between brokers."""
+        """Return the accounts' version in the form of an ACL file version, which tools compare between brokers."""
         trail = self._state.accounts.trail
         version = encode_body({"counter": len(trail), "timestamp": trail[-1].at_ms if trail else 0}).decode()
         return request.success(
@@ -237,17 +243,17 @@ class AccountAdmin(Feature):
 
     @route(RequestCode.UPDATE_GLOBAL_WHITE_ADDRS_CONFIG, destructive=True)
     async def white_addresses(self, request: Request) -> bytes:
-        """Code 53."""
+        """Reject a global address allowlist, which trimq does not support."""
         raise Refused(
-            ResponseCode.BROKER_NOT_EXIST,  # what 4.9's tools expect of a failure here
-            "no address is let in without a secret here: give its clients an account",
+            ResponseCode.BROKER_NOT_EXIST,  # the code that RocketMQ 4.9's tools expect for this failure
+            "addresses cannot be exempted from authentication: create an account for the clients instead",
         )
 
-    # --- the trail
+    # --- the audit trail
 
     @route(RequestCode.LIST_AUDIT, destructive=True)
     async def list_audit(self, request: Request) -> bytes:
-        """Code 9009: newest first; `account` and `sinceMs` choose."""
+        """Return up to 1,000 audit records, newest first, filtered by `account` and `sinceMs`."""
         who, since = request.ext.get("account", ""), int(request.ext.get("sinceMs") or 0)
         found = [
             AuditLine(atMs=each.at_ms, account=each.account, address=each.address, what=each.what)
@@ -257,7 +263,7 @@ class AccountAdmin(Feature):
         return request.success(body=encode_body(found[:1_000]))
 
     def audited(self, routes: Mapping[int, RequestRoute]) -> dict[int, RequestRoute]:
-        """The same routes, with administrative requests in the audit trail. Account requests record themselves."""
+        """Wrap the administrative routes so that they write audit records. Account requests write their own."""
         return {
             code: self._audited(each) if is_administrative(each.right) and code not in ACCOUNT_CODES else each
             for code, each in routes.items()
@@ -273,31 +279,34 @@ class AccountAdmin(Feature):
             who = self._access.account_of(request.command)
             if who is not None and self._replicator.admitting:
                 named = [f" {request.ext[key]}" for key in _NAMED if request.ext.get(key)]
-                if request.command.code == RequestCode.UPDATE_BROKER_CONFIG:  # its keys are no secrets
+                # none of the changeable settings is a secret
+                if request.command.code == RequestCode.UPDATE_BROKER_CONFIG:
                     named.append(f" {' '.join(decode(request.command.body).split())[:SETTINGS_MAX]}")
                 what = code_name(request.command.code) + "".join(named)
                 try:
                     self._admission.put_ops([Audited(who.name, request.reply.peer, what)])
                 except (NotLeading, Overloaded, Refused) as error:
-                    log.warning("not in the trail", extra={"what": what, "by": who.name, "error": str(error)})
+                    log.warning(
+                        "cannot write an audit record", extra={"what": what, "by": who.name, "error": str(error)}
+                    )
             return response
 
         return replace(audited, slow=serve)
 
-    # --- how accounts change
+    # --- changing accounts
 
     async def put(self, account: Account, request: Request | None, what: str) -> None:
-        """Write the account and a line of the trail. Raises `Refused`, `NotLeading`, `Overloaded`."""
+        """Store the account and an audit record. Raises `Refused`, `NotLeading` or `Overloaded`."""
         if not self._admission.view.tables.accounts.by_name:
             if not account.admin or account.disabled:
-                raise _bad("the first account must be an admin: from then on everybody has to log in")
+                raise _bad("the first account must be an enabled admin, because creating it turns on authentication")
             await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
-        self._keep_an_admin(account.name, account)
+        self._require_admin_remains(account.name, account)
         await self._apply(AccountPut(account), request, what)
 
     @leader_task
     async def first(self) -> None:
-        """A term's service: create the accounts of the configuration, unless they exist."""
+        """Create the configured accounts that do not exist yet."""
         await self._accounts_copied()
         config, now = self._config, self._clock.wall_ms()
         named = {
@@ -306,47 +315,50 @@ class AccountAdmin(Feature):
             if each is not None
         }
         if (login := config.monitoring_account) is not None:
-            monitoring = Account(login.user, (Secret(login.secret, now),), policies=(LOOK,))
+            monitoring = Account(login.user, (Secret(login.secret, now),), policies=(INSPECT_POLICY,))
             named[login.user] = monitoring, "as the configuration says"
         if config.acl and config.acl_file:
-            named = {**await self._taken_over(config.acl_file, has_admin=bool(named)), **named}
+            named = {**await self._import_acl_file(config.acl_file, has_admin=bool(named)), **named}
         while missing := [each for name, each in named.items() if self._find(name) is None]:
             try:
                 await self._make(missing)
             except (Refused, Overloaded) as error:
-                log.info("accounts are not made yet", extra={"reason": str(error)})
-                await trio.sleep(FIRST_AGAIN_S)
+                log.info("cannot create the configured accounts yet", extra={"reason": str(error)})
+                await trio.sleep(CREATE_RETRY_S)
 
     async def _make(self, new: Sequence[tuple[Account, str]]) -> None:
-        """All in one entry: a leader that goes leaves no half of a file behind."""
+        """Create the accounts in one entry, so that a failover cannot leave a file half imported."""
         await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
         ops: list[Op] = []
         for account, why in new:
             what = f"created {account.name}{' as an admin' if account.admin else ''}, {why}"
             ops += [AccountPut(account), Audited("", self._config.node_id, what)]
         await self._admission.apply(ops)
-        log.info("accounts made", extra={"accounts": ", ".join(account.name for account, _ in new)})
+        log.info("accounts created", extra={"accounts": ", ".join(account.name for account, _ in new)})
 
-    async def _taken_over(self, path: str, *, has_admin: bool) -> dict[str, tuple[Account, str]]:
+    async def _import_acl_file(self, path: str, *, has_admin: bool) -> dict[str, tuple[Account, str]]:
         if self._admission.view.tables.accounts.by_name:
-            log.info("accounts are in the log: `trimq account import FILE` takes changes over", extra={"file": path})
+            log.info(
+                "accounts already exist, ignoring the ACL file: run `trimq account import FILE` to import changes",
+                extra={"file": path},
+            )
             return {}
         try:
             found = await offload(self._store.fs, partial(read_plain_files, Path(path), self._clock.wall_ms()))
         except (OSError, ValueError) as error:
-            log.error("no account is taken over", extra={"error": str(error)})
+            log.error("cannot import accounts from the ACL file", extra={"error": str(error)})
             return {}
         for notice in found.notices:
             log.warning("%s", notice)
         if not has_admin and not any(account.admin for account in found.accounts):
-            why = "none is an admin: make one of them an admin, or name one in initAuthenticationUser"
-            log.error("no account is taken over", extra={"file": path, "error": why})
+            why = "the file has no admin: make one of its accounts an admin, or set initAuthenticationUser"
+            log.error("cannot import accounts from the ACL file", extra={"file": path, "error": why})
             return {}
         return {account.name: (account, f"as {path} says") for account in found.accounts}
 
     async def _delete(self, request: Request, name: str) -> bytes:
         account = self._existing(name)
-        self._keep_an_admin(account.name, None)
+        self._require_admin_remains(account.name, None)
         await self._apply(AccountDel(account.name), request, f"deleted {account.name}")
         return request.success()
 
@@ -356,22 +368,23 @@ class AccountAdmin(Feature):
         await self._admission.apply([op, Audited(who.name if who else "", address, what)])
         log.info("accounts changed", extra={"by": who.name if who else "", "peer": address, "what": what})
 
-    def _keep_an_admin(self, name: str, now: Account | None) -> None:
-        """Accounts without an admin could never be changed again."""
+    def _require_admin_remains(self, name: str, now: Account | None) -> None:
+        """Raise `Refused` if the change would leave accounts but no enabled admin to manage them."""
         others = [each for each in self._admission.view.tables.accounts.by_name.values() if each.name != name]
         left = [*others, now] if now is not None else others
         if left and not any(each.admin and not each.disabled for each in left):
-            raise _bad(f"{name} is the last admin: make another one first")
+            raise _bad(f"{name} is the last admin: create another admin first")
 
     def _unused(self, account: Account, *, forced: bool) -> None:
         for secret in account.secrets[1:]:
             used = self._access.last_use(account.name, secret.since_ms)
             if used is not None and not forced and (ago := trio.current_time() - used) < IN_USE_S:
                 raise _bad(
-                    f"the older secret of {account.name} was used {ago:.0f} s ago: change its clients, or force it"
+                    f"the older secret of {account.name} was used {ago:.0f} s ago: switch its clients to the new "
+                    "secret, or force the change"
                 )
 
-    # --- finding and showing
+    # --- lookup and formatting
 
     def _find(self, name: str) -> Account | None:
         return self._admission.view.tables.accounts.by_name.get(name)
@@ -379,19 +392,19 @@ class AccountAdmin(Feature):
     def _existing(self, name: str) -> Account:
         account = self._find(name)
         if account is None:
-            raise _bad(f"there is no user {name[:64]!r}")
+            raise _bad(f"user {name[:64]!r} does not exist")
         return account
 
     def _subject(self, subject: str) -> Account:
         kind, colon, name = subject.partition(":")
         if not colon or kind != "User":
-            raise _bad(f"the subject {subject[:80]!r} is no User:NAME")
+            raise _bad(f"subject must have the form User:NAME, got {subject[:80]!r}")
         return self._existing(name)
 
     def _own_or_admin(self, request: Request, name: str) -> str:
         who = self._access.account_of(request.command)
         if who is not None and not who.admin and who.name != name:
-            raise Refused(ResponseCode.NO_PERMISSION, f"{who.name} may only ask about itself")
+            raise Refused(ResponseCode.NO_PERMISSION, f"{who.name} is not an admin and may only query its own account")
         return name
 
     def _decision(self, account: Account, action: str, request: Request) -> dict[str, str]:
@@ -431,7 +444,7 @@ def _is_admin(user: UserInfo) -> bool | None:
     if not user.userType:
         return None
     if user.userType not in ("Super", "Normal"):
-        raise _bad(f"userType {user.userType[:40]!r}: Super or Normal is needed")
+        raise _bad(f"userType must be Super or Normal, got {user.userType[:40]!r}")
     return user.userType == "Super"
 
 
@@ -451,7 +464,7 @@ def _policies(user: AclInfo) -> list[Policy]:
 
 def _allows(decision: str | None) -> bool:
     if decision not in ("Allow", "Deny"):
-        raise ValueError(f"the decision {decision!r:.40} is neither Allow nor Deny")
+        raise ValueError(f"decision must be Allow or Deny, got {decision!r:.40}")
     return decision == "Allow"
 
 

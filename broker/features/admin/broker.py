@@ -1,13 +1,13 @@
-"""Operators' requests on the broker itself: runtime figures, configuration, group status, clean-up.
+"""Administrative requests about the broker itself.
 
-Runtime figures (28), configuration (26, 25), status of the replica group (9001).
+`BrokerAdmin` serves runtime statistics, the configuration and the status of the replica group.
 
-Clean-up by request (`Upkeep`): expired log (329), index (306), topics nobody uses (316). RocketMQ's brokers need the
-last two because files of their queues outlive what they belong to. Here the index follows the log, and a topic's queues
-go with the topic; there is nothing left to clean up, and the answer says so. 329 runs the retention that runs by itself
-too, whatever `deleteWhen` says: what has expired goes now.
+`Upkeep` serves cleanup requests. RocketMQ's brokers need requests to clean up indexes and unused topics because their
+queue files outlive the messages and topics. In trimq the index follows the log and a topic's queues are deleted with
+it, so the response says that there is nothing to clean up. The request to delete the expired log runs the usual
+retention immediately, regardless of `deleteWhen`.
 
-The insides of one replica, for operators: index units (321), statistics (315), replication (907), terms (1007).
+`Inspection` shows the internals of one replica: index units, statistics, replication and terms.
 """
 
 from __future__ import annotations
@@ -74,19 +74,19 @@ log = logging.getLogger(__name__)
 
 
 VERSION_NAME = "V5_3_3"
-"""What tools print for the version that we report (`trimq.wire.codes.VERSION`)."""
+"""RocketMQ's name for the version that trimq reports (`trimq.wire.codes.VERSION`)."""
 
 
 NO_POOL = (1 << 31) - 1
-"""What a broker without a pool of buffers says of its free ones."""
+"""The number of free buffers that a RocketMQ broker reports when it has no buffer pool."""
 
 FACTS = {"filterServerNums": "0", "useTLS": "false"}
-"""Keys that are no settings here but that tools read without asking whether they are there (exportConfigs)."""
+"""Keys that are not trimq settings, but that tools such as exportConfigs assume to be present."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parts:
-    """What the figures are taken from."""
+    """The parts of a replica that status and metrics are read from."""
 
     config: BrokerConfig
     state: GroupState
@@ -106,17 +106,17 @@ class Parts:
     schedule: DelayLevels
     pools: Mapping[str, WorkerPool]
     address: Callable[[], str]
-    """`ip:port` that clients are told."""
+    """Returns the `ip:port` that is advertised to clients."""
     logical_topics: Callable[[], int]
     pid: int
     started_ms: int
     started_s: float
-    """The same moment on the clock that nobody can set."""
+    """The start time on the monotonic clock."""
     version: str
 
 
 class BrokerAdmin(Component):
-    """Tells operators about one replica."""
+    """Serves the runtime statistics, configuration and status of one replica."""
 
     def __init__(self, parts: Parts, live: LiveConfig, admission: Admission) -> None:
         self._parts = parts
@@ -125,16 +125,16 @@ class BrokerAdmin(Component):
 
     @route(RequestCode.GET_BROKER_RUNTIME_INFO, needs=Needs.NOTHING, right=INSPECT)
     async def runtime(self, request: Request) -> bytes:
-        """Code 28, with the keys that mqadmin and the dashboard read."""
+        """Return runtime statistics under the keys that mqadmin and the dashboard read."""
         return request.success(body=KVTable(table=await self._figures()).to_json())
 
     @route(RequestCode.GET_BROKER_CONFIG, needs=Needs.NOTHING, right=INSPECT)
     async def configuration(self, request: Request) -> bytes:
-        """Code 26: every key with the value in force, as properties text."""
+        """Return every setting with its effective value, in Java properties format."""
         config = self._live.now
         shown = {**FACTS, **{each.metadata["key"]: _text(getattr(config, each.name)) for each in fields(config)}}
         for each in fields(config):
-            if isinstance(seconds := getattr(config, each.name), float):  # their keys are in milliseconds
+            if isinstance(seconds := getattr(config, each.name), float):  # these settings are in milliseconds
                 shown[each.metadata["key"]] = str(round(seconds * 1000))
         shown["tls.server.keyPassword"] = ""
         shown["messageDelayLevel"] = " ".join(_level(delay) for delay in config.delay_levels_ms)
@@ -145,17 +145,18 @@ class BrokerAdmin(Component):
 
     @route(RequestCode.UPDATE_BROKER_CONFIG, destructive=True)
     async def update_configuration(self, request: Request) -> bytes:
-        """Code 25: allow-listed keys of the whole replica group, all or none, through the log.
+        """Atomically change allowlisted settings for the whole replica group, through the log.
 
-        An empty value takes the group's setting back: what each replica's file says counts again. The answer has the
-        values in force: a follower that passed the request on may not have applied them yet.
+        An empty value removes the group-wide setting, so that each replica's configuration file applies again. The
+        response contains the effective values, because a follower that forwarded the request may not have applied them
+        yet.
         """
         try:
             wanted = read_properties(decode(request.command.body))
         except ValueError as problem:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"not changed: {problem}") from None
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"configuration not changed: {problem}") from None
         if not wanted:
-            raise Refused(ResponseCode.SYSTEM_ERROR, "the body names no key=value")
+            raise Refused(ResponseCode.SYSTEM_ERROR, "the request body contains no key=value setting")
         config, changes = self._parts.config, list[Op]()
         for key, value in wanted.items():
             try:
@@ -163,25 +164,25 @@ class BrokerAdmin(Component):
                     check(key, value)
                 check_setting(key, value)
             except (ConfigError, ValueError) as problem:
-                raise Refused(ResponseCode.NO_PERMISSION, f"not changed: {problem}") from None
+                raise Refused(ResponseCode.NO_PERMISSION, f"configuration not changed: {problem}") from None
             changes.append(ConfigPut(key, value, request.reply.peer))
         if (queues := wanted.get("defaultTopicQueueNums")) is not None:
             changes += resized_template(self._admission, int(queues or config.default_topic_queues))
         await self._admission.apply(changes)
         await create_system_topics(config, self._admission)
         summary = " ".join(f"{key}={value}" for key, value in wanted.items())
-        log.info("settings of the group changed", extra={"by": request.reply.peer, "settings": summary})
+        log.info("replica group settings changed", extra={"by": request.reply.peer, "settings": summary})
         return request.success({key: _text(self._live.value(key)) for key in wanted})
 
     @route(RequestCode.GROUP_STATUS, needs=Needs.NOTHING, right=INSPECT)
     async def status(self, request: Request) -> bytes:
-        """Code 9001: the replica group as this replica sees it."""
+        """Return this replica's view of its replica group."""
         parts = self._parts
         group = GroupStatusHeader.from_ext(request.ext).group
         if group not in ("", parts.config.broker_name):
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"group {group} is not served here: this address serves {parts.config.broker_name}",
+                f"replica group {group} is not served here: this address serves {parts.config.broker_name}",
             )
         return request.success(body=encode_body(group_status(parts)))
 
@@ -258,7 +259,7 @@ class BrokerAdmin(Component):
 
 
 def group_status(parts: Parts) -> dict[str, object]:
-    """The body of 9001 with a few figures more than `GroupStatus` has; what other replicas do is theirs to say."""
+    """Return the GROUP_STATUS body: `GroupStatus` with a few more fields. Only this replica's row is complete."""
     status = parts.replicator.status()
     role = status.role.value if status.health in (StorageHealth.OK, StorageHealth.SUSPECT) else status.health.value
     own = ReplicaStatus(
@@ -325,7 +326,7 @@ def _text(value: object) -> str:
     if value is None:
         return ""
     if isinstance(value, Credentials):
-        return value.user  # and never the secret
+        return value.user  # never expose the secret
     if isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, tuple):
@@ -334,7 +335,7 @@ def _text(value: object) -> str:
 
 
 def _level(milliseconds: int) -> str:
-    """A delay as `messageDelayLevel` has it: 30s, 10m, 2h."""
+    """Format a delay in the style of `messageDelayLevel`: 30s, 10m, 2h."""
     seconds = milliseconds // 1000
     for unit, size in (("d", 86_400), ("h", 3_600), ("m", 60)):
         if seconds and seconds % size == 0:
@@ -349,29 +350,29 @@ def _duration(milliseconds: int) -> str:
 
 
 class Upkeep(Feature):
-    """Serves one replica."""
+    """Serves cleanup requests for one replica."""
 
     @route(RequestCode.DELETE_EXPIRED_COMMITLOG, needs=Needs.NOTHING, destructive=True)
     async def expired_log(self, request: Request) -> bytes:
-        """Code 329."""
+        """Delete expired log segments now, regardless of `deleteWhen`."""
         try:
             removed = await self._store.retain(any_hour=True)
         except (StoreError, OSError) as error:
             raise Refused(ResponseCode.SYSTEM_ERROR, f"retention failed: {error}") from None
-        return request.success(remark=f"{removed} segments removed")
+        return request.success(remark=f"segments removed: {removed}")
 
     @route(RequestCode.CLEAN_UNUSED_TOPIC, needs=Needs.NOTHING, destructive=True)
     async def unused_topics(self, request: Request) -> bytes:
-        """Code 316."""
-        return request.success(remark="nothing to do: a deleted topic's queues go with it")
+        """Report that there are no unused topics to clean up."""
+        return request.success(remark="nothing to do: queues are deleted together with their topic")
 
 
 UNITS_MAX = 1_024
-"""Index units in one answer."""
+"""The maximum number of index units in one response."""
 
 
 class Inspection(Feature):
-    """Answers of whichever replica is asked, about itself."""
+    """Reports the internals of the replica that receives the request."""
 
     def __init__(self, replica: ReplicaContext, statistics: Statistics) -> None:
         super().__init__(replica)
@@ -379,13 +380,13 @@ class Inspection(Feature):
 
     @route(RequestCode.QUERY_CONSUME_QUEUE, needs=Needs.NOTHING, right=SEE_TOPIC)
     async def index_units(self, request: Request) -> bytes:
-        """Code 321: units of a queue's index; with a consumer group, whether its filter takes them."""
+        """Return units of a queue's index and, given a consumer group, whether each matches its filter."""
         header = QueryConsumeQueueHeader.from_ext(request.ext)
         info = self._state.topics.get(header.topic.encode())
         if info is None:
             raise Refused(ResponseCode.TOPIC_NOT_EXIST, f"No topic in this broker. topic: {header.topic}")
         if not 0 <= header.queue_id < max(info.read_queues, info.write_queues):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"{header.topic} has no queue {header.queue_id}")
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {header.topic} has no queue {header.queue_id}")
         key = key_of(info.tid, header.queue_id)
         low, end = self._store.queues.first_offset(key), self._store.queues.next_offset(key)
         at = max(self._store.queues.first_unit(key), header.index)
@@ -394,7 +395,7 @@ class Inspection(Feature):
             try:
                 words = await self._store.queues.units(key, at, min(max(1, header.count), UNITS_MAX))
             except (LookupError, StoreError, OSError) as error:
-                raise Refused(ResponseCode.SYSTEM_ERROR, f"the index cannot be read at {at}: {error}") from None
+                raise Refused(ResponseCode.SYSTEM_ERROR, f"cannot read the index at offset {at}: {error}") from None
         wanted = self._filter(header)
         units = [
             IndexUnit(
@@ -421,7 +422,7 @@ class Inspection(Feature):
 
     @route(RequestCode.VIEW_BROKER_STATS_DATA, needs=Needs.NOTHING, right=INSPECT)
     async def statistics(self, request: Request) -> bytes:
-        """Code 315: `TOPIC_PUT_NUMS` of a topic, `GROUP_GET_NUMS` of `topic@group`, and so on."""
+        """Return one statistic, such as `TOPIC_PUT_NUMS` of a topic or `GROUP_GET_NUMS` of `topic@group`."""
         header = StatsDataHeader.from_ext(request.ext)
         found = self._statistics.data(header.stats_name, header.stats_key)
         if found is None:
@@ -433,7 +434,7 @@ class Inspection(Feature):
 
     @route(RequestCode.GET_BROKER_HA_STATUS, needs=Needs.NOTHING, right=INSPECT)
     async def replication(self, request: Request) -> bytes:
-        """Code 907: the other replicas, as the leader sees them."""
+        """Return the replication status: the followers' progress on a leader, or its own on a follower."""
         status = self._replicator.status()
         addresses = dict((*self._replicator.replicas.voters, *self._replicator.replicas.learners))
         end = self._store.log.last.end
@@ -461,7 +462,7 @@ class Inspection(Feature):
 
     @route(RequestCode.GET_BROKER_EPOCH_CACHE, needs=Needs.NOTHING, right=INSPECT)
     async def epochs(self, request: Request) -> bytes:
-        """Code 1007: the terms of this log, each with the positions of its entries."""
+        """Return the terms of this log, each with its range of log positions."""
         starts = self._store.log.terms.starts()
         end = self._store.log.last.end
         ends = [*(start.first_position for start in starts[1:]), end]

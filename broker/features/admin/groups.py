@@ -1,10 +1,8 @@
-"""Operators' requests on consumer groups: create (200, 225), list (201, 352), delete (207), members (203, 204).
+"""Administrative requests about consumer groups and connected clients.
 
-And on a running group's offsets: reset (222), clone (314), positions of its members (223).
-
-Connected clients, for operators: all producers (328), a consumer's state (307), consume one message now (309).
-
-307 and 309 are questions to the client itself: its answer is passed on as it is.
+`GroupAdmin` creates, lists and deletes consumer groups, and lists their members. `OffsetAdmin` resets and clones
+offsets, and queries the members' positions. `ClientAdmin` lists producers, and relays requests to a consumer to report
+its state or to consume one message. The consumer's response is returned unchanged.
 """
 
 from __future__ import annotations
@@ -81,7 +79,7 @@ class GroupAdmin(Feature):
 
     @route(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, right=CREATE_GROUP)
     async def put(self, request: Request) -> bytes:
-        """Code 200."""
+        """Create or update a consumer group."""
         config = SubscriptionGroupConfig.from_json(request.command.body)
         check_config(config)
         await self._admission.apply(config_ops(self._admission, config))
@@ -89,10 +87,12 @@ class GroupAdmin(Feature):
 
     @route(RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST, right=CREATE_GROUPS)
     async def put_many(self, request: Request) -> bytes:
-        """Code 225: all of them, or none when a name is bad."""
+        """Create or update several consumer groups. If any configuration is invalid, change none."""
         wanted = decode_body(request.command.body, SubscriptionGroupList).groupConfigList
         if not wanted:
-            raise Refused(ResponseCode.INVALID_PARAMETER, "the body names no consumer group (groupConfigList)")
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, "the request body contains no consumer group (groupConfigList)"
+            )
         for config in wanted:
             check_config(config)
         for config in wanted:
@@ -101,7 +101,7 @@ class GroupAdmin(Feature):
 
     @route(RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG, needs=Needs.NOTHING, right=LOGIN)
     async def all_groups(self, request: Request) -> bytes:
-        """Code 201."""
+        """List the configurations of the consumer groups that the account may see."""
         version = data_version(self._state, self._replicator)
         page, table, by_name = Page(request.ext), dict[str, SubscriptionGroupConfig](), attrgetter("name")
         for count, info in enumerate(page.select(sorted(self._state.groups.all(), key=by_name), by_name), 1):
@@ -115,12 +115,15 @@ class GroupAdmin(Feature):
 
     @route(RequestCode.GET_SUBSCRIPTIONGROUP_CONFIG, right=see_group("group"))
     async def one_group(self, request: Request) -> bytes:
-        """Code 352."""
+        """Return the configuration of one consumer group."""
         return request.success(body=group_config(self._group(request.ext.get("group", ""))).to_json())
 
     @route(RequestCode.DELETE_SUBSCRIPTIONGROUP, right=DELETE_GROUP, destructive=True)
     async def delete(self, request: Request) -> bytes:
-        """Code 207: its pop retries go too. Without `cleanOffset` a group of the same name finds its offsets again."""
+        """Delete a consumer group and its pop retry topics.
+
+        Without `cleanOffset`, its offsets are kept for a later group of the same name.
+        """
         name = request.ext.get("groupName", "")
         clean = (request.ext.get("cleanOffset") or request.ext.get("removeOffset") or "").lower() in ("true", "1")
         info = self._admission.view.group(name)
@@ -132,7 +135,7 @@ class GroupAdmin(Feature):
 
     @route(RequestCode.GET_CONSUMER_CONNECTION_LIST, needs=Needs.NOTHING, right=see_group("consumerGroup"))
     async def consumers(self, request: Request) -> bytes:
-        """Code 203: who is connected here. The remark names what an operator should know (`GroupMembers.warnings`)."""
+        """List a group's consumers that are connected to this replica. The remark carries `GroupMembers.warnings`."""
         name = ConsumerConnectionHeader.from_ext(request.ext).consumer_group
         found = self._clients.consumer_group(name)
         newest = found.newest if found is not None else None
@@ -157,7 +160,7 @@ class GroupAdmin(Feature):
 
     @route(RequestCode.GET_PRODUCER_CONNECTION_LIST, needs=Needs.NOTHING, right=INSPECT)
     async def producers(self, request: Request) -> bytes:
-        """Code 204."""
+        """List a producer group's members that are connected to this replica."""
         name = request.ext.get("producerGroup", "")
         found = self._clients.producers(name)
         if not found:
@@ -169,13 +172,14 @@ class GroupAdmin(Feature):
         if info is None:
             raise Refused(
                 ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-                f"consumer group {name} does not exist here: its first heartbeat creates it, or updateSubGroup",
+                f"consumer group {name} does not exist on this broker: start a consumer or run updateSubGroup to "
+                "create it",
             )
         return info
 
 
 def config_ops(admission: Admission, config: SubscriptionGroupConfig) -> list[Op]:
-    """The ops that create a consumer group with these settings, or give them to it."""
+    """Return the ops that create or update a consumer group with these settings."""
     queues = max(0, config.retryQueueNums)
     known = admission.view.group(config.groupName)
     settings = group_scalars(config, known)
@@ -184,31 +188,31 @@ def config_ops(admission: Admission, config: SubscriptionGroupConfig) -> list[Op
     ops = admission.group_ops(config.groupName, settings, retry_queues=queues)
     retry = admission.view.topic(names.retry_topic(config.groupName).encode())
     if retry is not None and retry.read_queues < queues:
-        # Fewer are not taken away: they may hold messages.
+        # Only add queues, because the existing ones may hold messages.
         ops.append(replace(retry.op, read_queues=queues, write_queues=queues))
     return ops
 
 
 def check_config(config: SubscriptionGroupConfig) -> None:
-    """Raise `Refused` for a bad name and for settings that would have no effect."""
+    """Raise `Refused` for an invalid name and for invalid or unsupported settings."""
     try:
         names.check_group(config.groupName)
     except BadName as error:
-        raise Refused(ResponseCode.INVALID_PARAMETER, f"bad consumer group name: {error}") from None
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid consumer group name: {error}") from None
     for change, value in config.attributes.items():
         name = change.lstrip("+-")
         if name not in ATTRIBUTES:
             raise Refused(
-                ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: there are {', '.join(ATTRIBUTES)}"
+                ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: use one of {', '.join(ATTRIBUTES)}"
             )
         problem = attribute_error(name, value)
         if name == PRIORITY_FACTOR and value not in map(str, range(101)):
-            problem = "allowed is 0 to 100"
+            problem = "must be 0 to 100"
         if problem and not change.startswith("-"):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"{name} = {value[:20]}: {problem}")
     if not 0 <= config.retryQueueNums <= QUEUES_MAX:
         raise Refused(
-            ResponseCode.INVALID_PARAMETER, f"retryQueueNums = {config.retryQueueNums}: allowed is 0 to {QUEUES_MAX}"
+            ResponseCode.INVALID_PARAMETER, f"retryQueueNums must be 0 to {QUEUES_MAX}, got {config.retryQueueNums}"
         )
     try:
         read_policy(config.retryMaxTimes, config.groupRetryPolicy)
@@ -223,13 +227,13 @@ def _connection(client: Consumer | ProducerMember) -> ConnectionRow:
 
 
 REQUEST_TIMEOUT_S = 1.5
-"""How long one member has to say where it is."""
+"""The timeout for one member to report its offsets."""
 QUERIED_MAX = 64
-"""Members asked for one answer."""
+"""The maximum number of members queried for one request."""
 
 
 class OffsetAdmin(Feature):
-    """Moves consumer groups of one replica group; register it for a ready leader."""
+    """Resets, clones and queries the offsets of consumer groups. Requires a ready leader."""
 
     def __init__(self, replica: ReplicaContext, reach: ClientReach, resets: OffsetResets) -> None:
         super().__init__(replica)
@@ -238,7 +242,7 @@ class OffsetAdmin(Feature):
 
     @route(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, right=RESET_OFFSETS)
     async def reset(self, request: Request) -> bytes:
-        """Code 222: the answer lists the offsets set."""
+        """Reset a consumer group's offsets in a topic, and return the offsets that were set."""
         header = ResetOffsetHeader.from_ext(request.ext)
         info, group = self._topic(header.topic), self._group(header.group)
         if not self._config.server_side_reset and not self._resets.member_ids(group.name):
@@ -253,9 +257,9 @@ class OffsetAdmin(Feature):
                 f"queueId {header.queue_id} is out of range: topic {info.name} has read queues"
                 f" 0 to {info.read_count - 1}",
             )
-        # Tools ask every replica group, so each resets the queues that it serves.
+        # Tools send the request to every replica group, so each resets only the queues that it serves.
         queues = self._queues.served(info) if header.queue_id < 0 else [self._queues.resolve(info, header.queue_id)]
-        # RocketMQ's tools never say "force" with an offset: whoever names one means it.
+        # RocketMQ's tools never set "force" together with an offset, so for them an explicit offset implies it.
         forced = header.is_force or (header.offset is not None and client_of(request.reply) is None)
         targets: dict[int, int] = {}
         for queue in queues:
@@ -274,7 +278,7 @@ class OffsetAdmin(Feature):
             if not low <= header.offset <= end:
                 raise Refused(
                     ResponseCode.INVALID_PARAMETER,
-                    f"offset {header.offset} lies outside queue {queue.number}: it holds {low} to {end}",
+                    f"offset {header.offset} is out of range: queue {queue.number} has offsets {low} to {end}",
                 )
             return header.offset
         if header.timestamp < 0:
@@ -283,7 +287,7 @@ class OffsetAdmin(Feature):
 
     @route(RequestCode.CLONE_GROUP_OFFSET, right=CLONE_OFFSETS)
     async def clone(self, request: Request) -> bytes:
-        """Code 314: the destination continues where the source is, in one topic or in all of the source's."""
+        """Copy one consumer group's offsets to another, for one topic or for all of the source's topics."""
         header = CloneOffsetHeader.from_ext(request.ext)
         source = self._group(header.src_group)
         target = self._admission.view.group(header.dest_group) or self._admission.ensure_group(header.dest_group)
@@ -299,7 +303,7 @@ class OffsetAdmin(Feature):
 
     @route(RequestCode.INVOKE_BROKER_TO_GET_CONSUMER_STATUS, right=see_progress("group"))
     async def positions(self, request: Request) -> bytes:
-        """Code 223: each member's own account of the offsets that it has reached."""
+        """Return the offsets that each member reports it has reached."""
         header = ConsumerStatusHeader.from_ext(request.ext)
         self._topic(header.topic)
         wanted = [
@@ -308,7 +312,8 @@ class OffsetAdmin(Feature):
         if not wanted:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"No Any Consumer online in the consumer group: [{header.group}]: start one, or ask for its progress",
+                f"No Any Consumer online in the consumer group: [{header.group}]: start one, or query the group's "
+                "progress instead",
             )
         tables: dict[str, dict[MQ, int]] = {}
         for client_id in wanted[:QUERIED_MAX]:
@@ -318,7 +323,7 @@ class OffsetAdmin(Feature):
                 if response.code == ResponseCode.SUCCESS:
                     tables[client_id] = read_queue_table(response.body)
             except (ClientUnknown, ClientSilent, ProtocolError):
-                continue  # it left, or cannot say (C++ clients): the others' answers count
+                continue  # skip a member that disconnected or does not support the request (C++ clients)
         return request.success(body=consumer_table_body(tables))
 
     def _mq(self, info: Topic, queue: int) -> MQ:
@@ -335,17 +340,18 @@ class OffsetAdmin(Feature):
         if info is None:
             raise Refused(
                 ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-                f"consumer group {name} does not exist here: its first heartbeat creates it, or updateSubGroup",
+                f"consumer group {name} does not exist on this broker: start a consumer or run updateSubGroup to "
+                "create it",
             )
         return info
 
 
 CLIENT_TIMEOUT_S = 4.0
-"""How long a client has to answer: tools wait 5 s for us."""
+"""The timeout for a client's response. Tools wait 5 s for the broker's."""
 
 
 class ClientAdmin(Feature):
-    """Tells about, and asks, the clients connected to one replica."""
+    """Lists the clients that are connected to one replica, and relays requests to them."""
 
     def __init__(self, replica: ReplicaContext, reach: ClientReach, member_ids: Callable[[str], list[str]]) -> None:
         super().__init__(replica)
@@ -354,7 +360,7 @@ class ClientAdmin(Feature):
 
     @route(RequestCode.GET_ALL_PRODUCER_INFO, needs=Needs.NOTHING, right=INSPECT)
     async def all_producers(self, request: Request) -> bytes:
-        """Code 328."""
+        """List the producers that are connected to this replica, by producer group."""
         wall, now = self._clock.wall_ms(), trio.current_time()
 
         def members(group: str) -> list[ProducerInfo]:
@@ -375,14 +381,14 @@ class ClientAdmin(Feature):
 
     @route(RequestCode.GET_CONSUMER_RUNNING_INFO, needs=Needs.NOTHING, right=see_group("consumerGroup"))
     async def running_info(self, request: Request) -> bytes:
-        """Code 307: a consumer's own account of its queues and rates."""
+        """Return a consumer's own report of its queues and rates."""
         header = ConsumerRequestHeader.from_ext(request.ext)
-        question = Command(code=RequestCode.GET_CONSUMER_RUNNING_INFO, ext=unsigned(request.ext))
-        return await self._relay(request, header, question)
+        command = Command(code=RequestCode.GET_CONSUMER_RUNNING_INFO, ext=unsigned(request.ext))
+        return await self._relay(request, header, command)
 
     @route(RequestCode.CONSUME_MESSAGE_DIRECTLY, needs=Needs.NOTHING)
     async def consume_directly(self, request: Request) -> bytes:
-        """Code 309: hand one stored message to a consumer, outside its queues and offsets."""
+        """Deliver one stored message to a consumer, bypassing its queues and offsets."""
         header = ConsumerRequestHeader.from_ext(request.ext)
         body = await self._message(header.msg_id)
         if self._screen is not None:
@@ -392,20 +398,21 @@ class ClientAdmin(Feature):
             request, header, Command(code=RequestCode.CONSUME_MESSAGE_DIRECTLY, ext=ext, body=body)
         )
 
-    async def _relay(self, request: Request, header: ConsumerRequestHeader, question: Command) -> bytes:
+    async def _relay(self, request: Request, header: ConsumerRequestHeader, command: Command) -> bytes:
         group, client_id = header.consumer_group, header.client_id
         if not client_id:
             client_id = next(iter(self._member_ids(group)), "")
         try:
-            response = await self._reach.request(client_id, question, group=group, within_s=CLIENT_TIMEOUT_S)
+            response = await self._reach.request(client_id, command, group=group, within_s=CLIENT_TIMEOUT_S)
         except ClientUnknown:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"The Consumer <{group}> <{client_id}> not online: no replica of this group has its connection"
-                + (", or its account lacks the right to receive this" if self._access.on else ""),
+                f"The Consumer <{group}> <{client_id}> not online: it is not connected to any replica of this "
+                "replica group"
+                + (", or its account is not authorized to receive this request" if self._access.on else ""),
             ) from None
         except ClientSilent as error:
-            raise Refused(ResponseCode.CONSUME_MSG_TIMEOUT, f"the consumer gave no answer: {error}") from None
+            raise Refused(ResponseCode.CONSUME_MSG_TIMEOUT, f"the consumer did not respond: {error}") from None
         return request.respond(response.code, response.remark, response.ext, body=response.body)
 
     async def _message(self, message_id: str) -> bytes:
@@ -413,10 +420,10 @@ class ClientAdmin(Feature):
             _, position = parse_offset_message_id(message_id)
         except RecordError:
             raise Refused(
-                ResponseCode.SYSTEM_ERROR, f"{message_id!r} is no offset message id (32 or 56 hex digits)"
+                ResponseCode.SYSTEM_ERROR, f"{message_id!r} is not an offset message id (32 or 56 hex digits)"
             ) from None
         if not 0 <= position < self._replicator.visible():
-            raise Refused(ResponseCode.SYSTEM_ERROR, f"no message at position {position} of this group's log")
+            raise Refused(ResponseCode.SYSTEM_ERROR, f"no message at position {position} of this replica group's log")
         try:
             raw = bytes(await self._store.read_record(position))
             unpack_record(raw)

@@ -1,10 +1,10 @@
 """A replica's status over HTTP: `/livez`, `/readyz` (with the reason), `/health` (JSON), `/metrics` (Prometheus text).
 
-Where accounts are on, `/health` and `/metrics` ask for one that may look at the cluster, by user and secret (Basic).
-Where TLS is enforced, only `/livez` and `/readyz` are served in plain text.
+When accounts are enabled, `/health` and `/metrics` require Basic authentication as an account that may inspect the
+cluster. When TLS is enforced, only `/livez` and `/readyz` are served in plain text.
 
-HTTP/1.1 by h11, one request per connection, read by a small task each; nothing here touches the hot path. Bounded: a
-request head of 16 KiB, 5 s, and 64 connections at once.
+The server uses h11, with one request and one task per connection, and stays off the hot path. It limits the request
+head to 16 KiB, a request to 5 s, and concurrent connections to 64.
 """
 
 from __future__ import annotations
@@ -45,18 +45,18 @@ CONNECTIONS_MAX = 64
 
 Query = Mapping[str, str]
 Page = Callable[[Query], Awaitable[tuple[int, str, bytes]]]
-"""Gives status, content type, body."""
+"""A page handler, which returns the status code, content type and body."""
 SERIES_AT_ONCE = 500
-"""Lines that are written between two turns of the other tasks."""
+"""The number of lines to format before yielding to other tasks."""
 
 STATUS_PAGE_OFFSET = 8
-"""Above the client port, unless `metricsPort` says otherwise."""
+"""The status port's distance above the client port, unless `metricsPort` is set."""
 
 OPEN_PAGES = ("/livez", "/readyz")
-"""Load balancers and supervisors ask for these; they say only whether this replica serves."""
+"""The pages that need no authentication. Load balancers and supervisors poll them to see if the replica is up."""
 
 More = Callable[[], Sequence[Family]]
-"""Metrics from outside of the replica."""
+"""A source of metrics from outside the replica."""
 
 
 def json_page(status: int, content: Mapping[str, object]) -> tuple[int, str, bytes]:
@@ -64,12 +64,12 @@ def json_page(status: int, content: Mapping[str, object]) -> tuple[int, str, byt
 
 
 async def alive(_: Query) -> tuple[int, str, bytes]:
-    """The page that says only that the process answers."""
+    """Serve the liveness page, which shows only that the process responds."""
     return 200, "text/plain", b"ok\n"
 
 
 class StatusPage:
-    """A listener that answers GET for a fixed table of pages."""
+    """An HTTP server for a fixed table of pages."""
 
     def __init__(self, pages: Mapping[str, Page], access: Access, tls: ServerTls | None = None) -> None:
         self._pages = pages
@@ -80,7 +80,7 @@ class StatusPage:
     async def serve(
         self, network: Network, host: str, port: int, *, task_status: TaskStatus = trio.TASK_STATUS_IGNORED
     ) -> None:
-        """Listen until cancelled; `started(bound port)`. Raises `OSError` when the address cannot be bound."""
+        """Serve until cancelled, passing the bound port to `task_status`. Raises `OSError` if binding fails."""
         await network.serve(self._handle, host, port, task_status=task_status)
 
     async def _handle(self, stream: Stream) -> None:
@@ -111,14 +111,18 @@ class StatusPage:
         path, _, query = event.target.decode("ascii", "replace").partition("?")
         page = self._pages.get(path)
         if event.method not in (b"GET", b"HEAD"):
-            status, kind, body = 405, "text/plain", b"only GET is served here\n"
+            status, kind, body = 405, "text/plain", b"only GET and HEAD are supported\n"
         elif needs_tls and path not in OPEN_PAGES:
-            status, kind, body = 403, "text/plain", b"TLS is required here: use https://\n"
+            status, kind, body = 403, "text/plain", b"TLS is required: use https://\n"
         elif page is None:
             listed = " ".join(sorted(self._pages)).encode()
             status, kind, body = 404, "text/plain", b"pages: " + listed + b"\n"
         elif path not in OPEN_PAGES and not self._may_inspect(event, stream):
-            status, kind, body = 401, "text/plain", b"log in as an account that may look at the cluster\n"
+            status, kind, body = (
+                401,
+                "text/plain",
+                b"authentication required: use an account that may inspect the cluster\n",
+            )
         else:
             status, kind, body = await page(dict(parse_qsl(query)))
         headers = [("content-type", kind), ("content-length", str(len(body))), ("connection", "close")]
@@ -142,7 +146,7 @@ class StatusPage:
 
 
 async def serve_pages(listeners: trio.Nursery, network: Network, parts: Parts, port: int, more: More = tuple) -> int:
-    """Start the HTTP pages beside the client `port`. Returns their port, or 0 with a warning if it is in use."""
+    """Start the HTTP server next to the client `port`. Return its port, or warn and return 0 if binding fails."""
     config = parts.config
     wanted = config.metrics_port or (port + STATUS_PAGE_OFFSET if config.listen_port else 0)
     page = StatusPage(make_pages(parts, more), parts.access, config.tls)
@@ -150,7 +154,7 @@ async def serve_pages(listeners: trio.Nursery, network: Network, parts: Parts, p
         bound: int = await listeners.start(partial(page.serve, network, config.bind_address, wanted))
     except OSError as error:
         log.warning(
-            "no status page: its port cannot be bound (metricsPort chooses another, -1 none)",
+            "cannot bind the status page's port: set metricsPort to another port, or to -1 to disable the page",
             extra={"port": wanted, "error": error.strerror or str(error)},
         )
         return 0
@@ -158,10 +162,10 @@ async def serve_pages(listeners: trio.Nursery, network: Network, parts: Parts, p
 
 
 def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
-    """Health and metrics of one replica; `more` metrics come from outside of it."""
+    """Return the health and metrics pages of one replica. `more` supplies metrics from outside the replica."""
     config, replicator = parts.config, parts.replicator
     name = config.broker_name
-    labels = {  # in RocketMQ's words a node is a broker name
+    labels = {  # in RocketMQ's metrics, a node is a broker name
         "cluster": config.cluster_name,
         "node_type": "broker",
         "node_id": name,
@@ -179,14 +183,14 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
         return json_page(200 if serving else 503, {"ready": serving, "role": status.role.value, "reason": reason})
 
     async def written(families: Sequence[Family]) -> tuple[int, str, bytes]:
-        lines, pieces = text_lines(labels, families), list[str]()
-        while piece := "".join(islice(lines, SERIES_AT_ONCE)):
-            pieces.append(piece)
+        lines, chunks = text_lines(labels, families), list[str]()
+        while chunk := "".join(islice(lines, SERIES_AT_ONCE)):
+            chunks.append(chunk)
             await trio.lowlevel.checkpoint()
-        return 200, "text/plain; version=0.0.4", "".join(pieces).encode()
+        return 200, "text/plain; version=0.0.4", "".join(chunks).encode()
 
     async def metrics(_: Query) -> tuple[int, str, bytes]:
-        # Prometheus sees no increase in a series that first appears with the value 1.
+        # Start each series at 0, because Prometheus sees no increase in one that first appears with the value 1.
         for topic, group in parts.counters.by_topic.get("get_messages", ()):
             parts.counters.add("dead_letters", 0, topic, group)
         families = [
@@ -197,10 +201,10 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
             *_timings(parts.timings),
             *_latencies(parts.timings, parts.counters.latencies),
             *more(),
-            *_of_others(replicator),
+            *_of_followers(replicator),
             *_of_group(parts),
         ]
-        # Side by side, since each may wait for its timeout.
+        # Collect concurrently, since each source may run into its timeout.
         lags, stored = list[Family](), list[Family]()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_collect, parts.lag.families, lags)
@@ -209,7 +213,7 @@ def make_pages(parts: Parts, more: More = tuple) -> dict[str, Page]:
 
     async def queues(query: Query) -> tuple[int, str, bytes]:
         if "topic" not in query:
-            return 400, "text/plain", b"name a topic: /metrics/queues?topic=orders\n"
+            return 400, "text/plain", b"the topic parameter is required: /metrics/queues?topic=orders\n"
         return await written(await parts.lag.families(query["topic"]))
 
     return {"/health": health, "/livez": alive, "/readyz": ready, "/metrics": metrics, "/metrics/queues": queues}
@@ -220,48 +224,67 @@ async def _collect(source: Callable[[], Awaitable[list[Family]]], into: list[Fam
 
 
 def _of_tier(parts: Parts) -> list[Family]:
-    """Only where there is one."""
+    """Return the tiered storage metrics, if a tier is configured."""
     if (tier := parts.store.tier) is None:
         return []
     return [
-        gauge("trimq_tier_bytes", "This replica's files in the tier.", sum(each.size for each in tier.moved.values())),
-        gauge("trimq_tier_local_bytes", "What counts towards tierLocalBytes.", parts.store.local_bytes(tier)),
-        gauge("trimq_tier_away", "1 from a failed read until the tier answers.", int(bool(tier.away))),
-        gauge("trimq_tier_damaged_objects", "Found missing or changed since the start.", len(tier.damaged)),
-        Family("trimq_tier_errors_total", "counter", "Failed calls of the tier.", [({}, tier.errors)]),
-        Family("trimq_tier_read_bytes_total", "counter", "Fetched for readers.", [({}, tier.read_bytes)]),
+        gauge(
+            "trimq_tier_bytes",
+            "Size of this replica's files in the tier.",
+            sum(each.size for each in tier.moved.values()),
+        ),
+        gauge(
+            "trimq_tier_local_bytes", "Local bytes that count towards tierLocalBytes.", parts.store.local_bytes(tier)
+        ),
+        gauge("trimq_tier_away", "1 after a failed read, until the tier responds again.", int(bool(tier.away))),
+        gauge(
+            "trimq_tier_damaged_objects",
+            "Objects found missing or modified since the process started.",
+            len(tier.damaged),
+        ),
+        Family("trimq_tier_errors_total", "counter", "Failed requests to the tier.", [({}, tier.errors)]),
+        Family(
+            "trimq_tier_read_bytes_total",
+            "counter",
+            "Bytes fetched from the tier for readers.",
+            [({}, tier.read_bytes)],
+        ),
     ]
 
 
 def _of_replica(parts: Parts) -> list[Family]:
-    """Where it stands now."""
+    """Return the metrics of this replica's current state."""
     status, members = parts.replicator.status(), parts.members
     free, total = parts.store.space
     written, synced = parts.store.log.last.end, parts.store.log.durable.end
     return [
         Family("trimq_build_info", "gauge", "Always 1; labelled with the version.", [({"version": parts.version}, 1)]),
-        gauge("trimq_term", "Rises with each election.", status.term),
-        gauge("trimq_leader", "1 at the replica that leads and is ready.", int(status.ready)),
-        gauge("trimq_log_last_index", "Newest entry in this replica's log.", status.last),
-        gauge("trimq_commit_index", "Newest committed entry.", status.commit),
-        gauge("trimq_dispatched_index", "Newest entry that consumers can see.", status.dispatched),
+        gauge("trimq_term", "Current term, which increases with each election.", status.term),
+        gauge("trimq_leader", "1 if this replica is the ready leader.", int(status.ready)),
+        gauge("trimq_log_last_index", "Index of the last entry in this replica's log.", status.last),
+        gauge("trimq_commit_index", "Index of the last committed entry.", status.commit),
+        gauge("trimq_dispatched_index", "Index of the last entry that is visible to consumers.", status.dispatched),
         gauge(
             "trimq_diverged_messages",
-            "Committed messages that the group lost and this replica saved.",
+            "Committed messages that the replica group lost and this replica saved.",
             sum(count for _, count in status.diverged),
         ),
-        gauge("trimq_held_pulls", "Pulls that wait for a message.", len(parts.holds)),
+        gauge("trimq_held_pulls", "Long-polling pulls that are waiting for a message.", len(parts.holds)),
         gauge(
             "trimq_groups_subscribed_differently",
-            "Consumer groups whose members subscribe differently.",
+            "Consumer groups whose members have inconsistent subscriptions.",
             len(members.conflicts),
         ),
-        gauge("trimq_client_ids_doubled", "Client ids that two consumers use at once.", len(members.doubled)),
-        gauge("rocketmq_broker_permission", "4 read and 2 write.", parts.config.permission),
-        gauge("rocketmq_storage_size_bytes", "Used bytes of the store's file system.", total - free),
-        gauge("rocketmq_storage_flush_behind_bytes", "Written and not synced.", written - synced),
+        gauge("trimq_client_ids_doubled", "Client ids that are in use by two consumers at once.", len(members.doubled)),
         gauge(
-            "rocketmq_storage_dispatch_behind_bytes", "Written and not visible.", written - parts.store.dispatched_end
+            "rocketmq_broker_permission", "Broker permission bits: 4 for read, 2 for write.", parts.config.permission
+        ),
+        gauge("rocketmq_storage_size_bytes", "Used bytes of the store's file system.", total - free),
+        gauge("rocketmq_storage_flush_behind_bytes", "Bytes written but not yet fsynced.", written - synced),
+        gauge(
+            "rocketmq_storage_dispatch_behind_bytes",
+            "Bytes written but not yet visible to consumers.",
+            written - parts.store.dispatched_end,
         ),
         gauge("trimq_disk_free_bytes", "Free bytes of the store's file system.", free),
         gauge("trimq_disk_on_reserve", "1 while less than diskReserveBytes is free.", int(parts.store.on_reserve)),
@@ -269,7 +292,7 @@ def _of_replica(parts: Parts) -> list[Family]:
 
 
 def _of_clients(parts: Parts) -> list[Family]:
-    """Who is connected to this replica, and how many of their requests wait."""
+    """Return the metrics of the clients connected to this replica and of their queued requests."""
     clients = parts.clients
     producers = Counter(
         each.language.lower() for group in clients.producer_groups() for each in clients.producers(group)
@@ -283,13 +306,13 @@ def _of_clients(parts: Parts) -> list[Family]:
         Family(
             "rocketmq_producer_connections",
             "gauge",
-            "Members of producer groups.",
+            "Connected members of producer groups.",
             [({"language": language}, count) for language, count in producers.most_common(LABELLED_MAX)],
         ),
         Family(
             "rocketmq_consumer_connections",
             "gauge",
-            "Members of consumer groups.",
+            "Connected members of consumer groups.",
             [
                 ({"consumer_group": group, "language": language}, count)
                 for (group, language), count in consumers.most_common(LABELLED_MAX)
@@ -298,19 +321,19 @@ def _of_clients(parts: Parts) -> list[Family]:
         Family(
             "rocketmq_processor_watermark",
             "gauge",
-            "Requests that wait for a worker.",
+            "Requests waiting for a worker.",
             [({"processor": pool.name}, pool.queued) for pool in parts.pools.values()],
         ),
     ]
 
 
 def _of_group(parts: Parts) -> list[Family]:
-    """What all replicas have alike; only the leader tells it, so that sums are right."""
+    """Return the metrics that are the same on all replicas. Only the leader reports them, so that sums are correct."""
     if not parts.replicator.is_ready:
         return []
     state = parts.state
     return [
-        gauge("rocketmq_topic_number", "Topics, those of the system included.", len(state.topics.by_id)),
+        gauge("rocketmq_topic_number", "Topics, including system topics.", len(state.topics.by_id)),
         gauge("rocketmq_consumer_group_number", "Consumer groups.", len(state.groups.by_id)),
         gauge("rocketmq_half_messages", "Undecided transactions.", len(state.transactions.open)),
     ]
@@ -318,22 +341,22 @@ def _of_group(parts: Parts) -> list[Family]:
 
 def _timings(timings: Timings) -> list[Family]:
     return [
-        histogram("trimq_disk_write_seconds", "One write to the log with its sync.", timings.disk),
-        histogram("trimq_commit_seconds", "From a batch's first message until it was acknowledged.", timings.commit),
-        histogram("trimq_batch_messages", "Messages of such a batch.", timings.batch),
-        histogram("trimq_loop_late_seconds", "By how much the process came late to its regular tick.", timings.late),
+        histogram("trimq_disk_write_seconds", "Duration of one log write, including its fsync.", timings.disk),
+        histogram("trimq_commit_seconds", "Time from a batch's first message to its acknowledgement.", timings.commit),
+        histogram("trimq_batch_messages", "Messages per batch.", timings.batch),
+        histogram("trimq_loop_late_seconds", "Event loop lag: how late the periodic tick ran.", timings.late),
     ]
 
 
 def _latencies(timings: Timings, latencies: Latencies) -> list[Family]:
-    """RocketMQ's histograms."""
+    """Return the histograms that RocketMQ also exports."""
 
     def of(code: int) -> list[tuple[Mapping[str, str], Histogram]]:
         return [({}, latencies.requests[code])] if code in latencies.requests else []
 
     requests = {code_name(code).lower(): found for code, found in latencies.requests.items() if code not in SEND_CODES}
     return [
-        histogram("rocketmq_message_size", "Bytes of a stored message.", timings.sizes),
+        histogram("rocketmq_message_size", "Size of a stored message in bytes.", timings.sizes),
         histogram(
             "rocketmq_rpc_latency_milliseconds",
             "Time to serve a request; pulls, pops and single acknowledgements are not timed.",
@@ -351,15 +374,15 @@ def _latencies(timings: Timings, latencies: Latencies) -> list[Family]:
         ),
         histogram(
             "rocketmq_finish_message_latency_milliseconds",
-            "From a half message to its commit or rollback.",
+            "Time from a half message to its commit or rollback.",
             latencies.transactions,
         ),
         histogram("rocketmq_delay_message_latency_seconds", "Delay of a delivered timer message.", latencies.delays),
     ]
 
 
-def _of_others(replicator: Replicator) -> list[Family]:
-    """What only the leader knows: how the others follow."""
+def _of_followers(replicator: Replicator) -> list[Family]:
+    """Return the followers' replication metrics, which only the leader has."""
     status = replicator.status()
     if not status.peers:
         return []
@@ -370,7 +393,7 @@ def _of_others(replicator: Replicator) -> list[Family]:
         Family(
             "trimq_replica_lag_bytes",
             "gauge",
-            "What a replica lacks of the leader's log.",
+            "Bytes of the leader's log that a replica does not have yet.",
             [({"peer": peer.node_id}, peer.lag_bytes) for peer in status.peers],
         ),
         Family(
@@ -382,5 +405,7 @@ def _of_others(replicator: Replicator) -> list[Family]:
     ]
     if status.strategy == "raft":
         spare = 1 + following - (len(voters) // 2 + 1)
-        families.append(gauge("trimq_spare_voters", "Replicas that may still fail before writes stop.", spare))
+        families.append(
+            gauge("trimq_spare_voters", "Number of further voters that can fail before writes stop.", spare)
+        )
     return families

@@ -1,18 +1,19 @@
-"""Creating logical queues and moving them between replica groups: codes 513 (mqadmin's) and 9030 to 9033.
+"""Creation of logical queues, and their moves between replica groups.
 
-The queue's home carries a move through, whoever asked for it:
+The queue's owner carries out a move, no matter which tool requested it:
 
-1. It *seals* the queue with one entry, which names the new home. From that entry on it takes no message, offset or lock
-   for the queue.
-2. It *hands over* the chain and the consumers' offsets, locks and in-flight messages. The new home writes them, and
-   serves the queue.
-3. It notes that the queue has arrived.
+1. It *seals* the queue with one entry, which names the new owner. From that entry on, it accepts no messages, offsets
+   or locks for the queue.
+2. It *hands over* the chain and the consumers' offsets, locks and in-flight messages. The new owner stores them and
+   starts serving the queue.
+3. It records that the queue has arrived.
 
-So a queue never has two homes. Between 1 and 3 every leader of the old home repeats step 2, which the new home
-recognises by the generation: a move ends by itself, whichever process died. No message is copied.
+A queue therefore never has two owners. Between steps 1 and 3, every leader of the old owner retries step 2, which the
+new owner deduplicates by generation, so a move completes even if a process crashes. No message is copied.
 
-mqadmin first tells the new home, which only reserves the physical queue; then the old one, which does the above; then
-the new home again, where the logical offsets go on. If that last word does not come, the new home decides itself.
+mqadmin sends three requests. The first goes to the new owner, which only reserves the physical queue. The second goes
+to the old owner, which runs the steps above. The third gives the new owner the logical offset to continue at. If it
+never arrives, the new owner chooses that offset itself.
 """
 
 from __future__ import annotations
@@ -71,40 +72,40 @@ __all__ = ["Moves"]
 log = logging.getLogger(__name__)
 
 ITEMS_MAX = 16_384
-"""Of one topic in one group: every change writes them all."""
+"""The maximum number of mapping items of one topic in one replica group. Every change rewrites all of them."""
 IN_FLIGHT_BYTES_MAX = 1 << 20
-"""Of the ops for the in-flight messages in one hand-over. Consumer groups past it start again at their offsets."""
-TIDY_S = 10.0
+"""The size limit on the in-flight message ops of one handover. Consumer groups over it restart at their offsets."""
+CLEANUP_S = 10.0
 DECIDE_MS = 20_000
-"""mqadmin has so long to say where the offsets go on ..."""
+"""How long mqadmin has to set the logical offset at which a moved queue continues."""
 DECIDE_UNREAD_MS = 120_000
-"""... and so long where no consumer waits for it."""
+"""The same limit while no consumer is waiting for the queue."""
 
 
 class _Reader(Body, frozen=True, kw_only=True):
-    """What a consumer group has in a queue."""
+    """A consumer group's state in one queue."""
 
     offset: Annotated[int, msgspec.Meta(ge=0, le=I64_MAX)] | None
     reset: bool
-    """An operator set the offset, and no consumer has noticed yet."""
+    """Whether an operator has reset the offset and no consumer has picked that up yet."""
     owner: str
     inFlight: MovedInFlight | None = None
 
 
 class _HandOver(Body, frozen=True, kw_only=True):
-    """The request of 9031."""
+    """The body of a HAND_OVER_QUEUES request."""
 
     topic: str
-    chains: dict[int, list[Any]]  # Any: `read_chain` checks them
+    chains: dict[int, list[Any]]  # validated by `read_chain`
     readers: dict[int, dict[str, _Reader]]
     settings: dict[str, dict[str, int | str]]
-    """Of the consumer groups, for a home that does not know them yet."""
+    """The consumer groups' settings, in case the new owner does not have these groups yet."""
     expiring: bool = False
-    """The topic has messages with a time to live, which their retries in the new home keep."""
+    """Whether the topic has messages with a time to live, which must also apply to their retries at the new owner."""
 
 
 class _ReleaseHeader(Header, frozen=True, kw_only=True):
-    """Code 9032."""
+    """The header of a RELEASE_ITEMS request."""
 
     topic: str
     group: str
@@ -116,7 +117,7 @@ def _bad(remark: str) -> Refused:
 
 
 class Moves(Feature):
-    """Changes the logical queues of one replica group; register it for a ready leader."""
+    """Creates and moves the logical queues of one replica group. Requires a ready leader."""
 
     def __init__(
         self,
@@ -135,11 +136,11 @@ class Moves(Feature):
         self._registration = registration
         self._name = self._config.broker_name
 
-    # --- what tools ask for
+    # --- administrative requests
 
     @route(RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC, right=CREATE_TOPIC)
     async def put(self, request: Request) -> bytes:
-        """Code 513: the topic as a tool wants this group to have it. Nothing that is stored can be undone by it."""
+        """Apply mqadmin's mapping of a static topic to this replica group. It cannot undo anything already stored."""
         header, detail = CreateTopicHeader.from_ext(request.ext), MappingDetail.from_json(request.command.body)
         self._check(header, detail)
         await self._peers.raise_level(LEVEL_OF[LogicalTopicPut.code], "logical queues")
@@ -155,7 +156,7 @@ class Moves(Feature):
             elif last.gen == 0 and last.bname == self._name:
                 grows = info.mapping.total <= queue and info.write_queues <= last.queueId < header.write_queue_nums
                 if not grows or last.queueId in mapping.items:
-                    raise _bad(f"queue {queue} of {info.name}, or its physical queue {last.queueId}, is not new")
+                    raise _bad(f"queue {queue} of topic {info.name}, or its physical queue {last.queueId}, is not new")
                 mapping = mapping.with_chains({queue: (ChainItem(0, self._name, last.queueId, 0),)})
         await self._admission.apply([info.changed(mapping, header.write_queue_nums)])
         await self._move(info.name, away, gap=True)
@@ -166,23 +167,25 @@ class Moves(Feature):
         try:
             names.check_topic(name)
         except BadName as error:
-            raise _bad(f"bad topic name: {error}") from None
+            raise _bad(f"invalid topic name: {error}") from None
         if names.is_reserved(name) or names.is_system_topic(name) or names.is_derived(name):
-            raise _bad(f"topic {name} belongs to the system: it cannot have logical queues")
+            raise _bad(f"topic {name} is a system topic and cannot have logical queues")
         if self._replicator.strategy != RAFT:
-            raise _bad(f"{self._name} is a master with slaves, which may forget a move: logical queues need Raft")
+            raise _bad(
+                f"logical queues require Raft: {self._name} uses master-slave replication, which may lose a move"
+            )
         if (detail.topic, detail.bname, detail.scope) != (name, self._name, GLOBAL_SCOPE):
-            raise _bad(f"the mapping has to name topic {name}, broker {self._name} and scope {GLOBAL_SCOPE}")
+            raise _bad(f"the mapping must specify topic {name}, broker {self._name} and scope {GLOBAL_SCOPE}")
         if not 0 < detail.totalQueues <= LOGICAL_QUEUES_MAX:
-            raise _bad(f"{detail.totalQueues} logical queues: allowed is 1 to {LOGICAL_QUEUES_MAX}")
+            raise _bad(f"the number of logical queues must be 1 to {LOGICAL_QUEUES_MAX}, got {detail.totalQueues}")
         if not 0 <= header.write_queue_nums <= QUEUE_MAX or not 0 <= header.perm <= 7:
-            raise _bad(f"allowed are 0 to {QUEUE_MAX} physical queues, and perm 2, 4 or 6")
+            raise _bad(f"the number of physical queues must be 0 to {QUEUE_MAX}, and perm must be 2, 4 or 6")
         for queue, items in detail.hostedQueues.items():
             if not (0 <= queue < detail.totalQueues and items and 0 <= items[-1].queueId <= QUEUE_MAX):
-                raise _bad(f"logical queue {queue} is out of range, or names no physical queue")
+                raise _bad(f"logical queue {queue} is out of range or has no valid physical queue")
 
     def _known(self, header: CreateTopicHeader, detail: MappingDetail) -> LogicalTopic:
-        """The topic that this request may change; a new one has no queues yet."""
+        """Return the topic that this request may change, or a new topic without queues."""
         view = self._admission.view
         mapping = QueueMapping(self._name, 0, 0)
         new = topic_of(
@@ -194,16 +197,19 @@ class Moves(Feature):
         if detail.epoch < info.mapping.epoch:
             raise _bad(f"epoch {detail.epoch} is older than {info.mapping.epoch}: run the command again")
         if detail.totalQueues < info.mapping.total:
-            raise _bad(f"{info.name} has {info.mapping.total} logical queues, and their number never falls")
+            raise _bad(f"topic {info.name} has {info.mapping.total} logical queues, and their number cannot be reduced")
         return info
 
     @route(RequestCode.MOVE_QUEUES)
     async def move(self, request: Request) -> bytes:
-        """Code 9030: queues of this group go on in another one, without a gap. Answered when they have arrived."""
+        """Move queues to another replica group, with no gap in their offsets. Respond once they have arrived."""
         requested = MoveQueues.from_json(request.command.body)
         owned = (await self._owners.topic(requested.topic)).mapping.owned
         if requested.to == self._name or not owned.keys() >= set(requested.queues):
-            raise _bad(f"{self._name} can give queues {list(owned)} of {requested.topic} to another group")
+            raise _bad(
+                f"{self._name} can move only its own queues {list(owned)} of topic {requested.topic}, and only to "
+                "another replica group"
+            )
         away = {
             queue: ChainItem(owned[queue][-1].generation + 1, requested.to, 0, UNDECIDED) for queue in requested.queues
         }
@@ -212,9 +218,9 @@ class Moves(Feature):
 
     @route(RequestCode.RELEASE_ITEMS, destructive=True)
     async def release(self, request: Request) -> bytes:
-        """Code 9032: let go of the sealed pieces in a group, if all consumer groups have read them all.
+        """Drop the sealed mapping items in one replica group, provided that every consumer group has read them.
 
-        The answer says how many messages of them are unread, and by whom.
+        The response gives the number of unread messages in them, and the consumer groups that have not read them.
         """
         header = _ReleaseHeader.from_ext(request.ext)
         info = await self._owners.topic(header.topic)
@@ -244,25 +250,27 @@ class Moves(Feature):
 
     @route(RequestCode.CLEAN_EXPIRED_CONSUMEQUEUE, needs=Needs.NOTHING, destructive=True)
     async def tidy(self, request: Request) -> bytes:
-        """Code 306: forget the pieces whose messages have expired, without waiting for the next round."""
+        """Drop the mapping items whose messages have expired, without waiting for the periodic cleanup."""
         topics = list(self._state.topics.logical) if self._replicator.is_ready else []
         shorter = sum([await self._drop_expired(topic) for topic in topics])
         if not shorter:
-            return request.success(remark="nothing to do: the index follows the log by itself")
-        return request.success(remark=f"{shorter} logical queues forgot expired pieces")
+            return request.success(remark="nothing to do: the index is cleaned up automatically")
+        return request.success(remark=f"logical queues whose expired mapping items were dropped: {shorter}")
 
     @route(RequestCode.LIST_LEFTOVERS, right=INSPECT)
     async def leftovers(self, request: Request) -> bytes:
-        """Code 9033: what would be lost with this group, beside sealed pieces; a list of sentences."""
+        """Describe what removing this replica group would lose, apart from sealed mapping items, as a list of
+        sentences.
+        """
         await self._replicator.barrier()
         left: list[str] = []
-        # What waits first: from there messages go into the topics.
+        # Check deferred messages first, because they move from there into the topics.
         if [oldest for oldest in self._store.waiting if await oldest() is not None]:
-            left.append("delayed messages, retries or undecided transactions wait")
+            left.append("delayed messages, retries or undecided transactions are pending")
         for info in list(self._state.topics.all()):
             if isinstance(info, LogicalTopic):
                 if count := len(info.mapping.owned) + len(info.mapping.leaving):
-                    left.append(f"{info.name}: {count} logical queues have not moved")
+                    left.append(f"{info.name}: logical queues not moved yet: {count}")
             elif reason := conflict(info, Use.DRAIN):
                 left.append(reason)
             elif names.holds_work(info.name, self._config.cluster_name, self._name):
@@ -271,10 +279,12 @@ class Moves(Feature):
                 if unread.messages:
                     left.append(_describe_unread(info.name, unread))
         for row in cron_schedules_of(self._state.tables):
-            left.append(f"{row.topic}: the schedule {row.name} is kept here; cancel it and declare it again")
+            left.append(
+                f"{row.topic}: schedule {row.name} is stored in this replica group; cancel it and declare it again"
+            )
         return request.success(body=encode_body(left))
 
-    # --- the old home
+    # --- the old owner
 
     async def _move(self, topic: str, away: Mapping[int, ChainItem], *, gap: bool) -> None:
         for group in sorted({item.group for item in away.values()}):
@@ -284,14 +294,17 @@ class Moves(Feature):
         for queue, item in away.items():
             chain = info.mapping.owned.get(queue)
             if chain is None or item.generation != chain[-1].generation + 1:
-                raise _bad(f"queue {queue} of {topic} was moved meanwhile: run the command again")
+                raise _bad(f"queue {queue} of topic {topic} was moved in the meantime: run the command again")
             size = self._admission.view.next_offset(info.open_key(queue))
             sealed = continued(chain, size, self._admission.log_time(), item.group, item.queue, gap=gap)
             chains[queue] = with_uid(sealed, info.queue_uid(self._store.log.lineage, queue))
         if chains:
             mapping = replace(info.mapping.with_chains(chains), leaving=info.mapping.leaving.union(chains))
             if sum(map(len, mapping.chains.values())) > ITEMS_MAX:
-                raise _bad(f"{topic} has {ITEMS_MAX} pieces here, the limit: wait until old messages have expired")
+                raise _bad(
+                    f"topic {topic} has reached the limit of {ITEMS_MAX} mapping items in this replica group: wait "
+                    "until old messages have expired"
+                )
             await self._admission.apply([info.changed(mapping)])
             log.info("logical queues sealed", extra={"topic": topic, "queues": sorted(chains)})
         for queue in chains:
@@ -299,18 +312,20 @@ class Moves(Feature):
         await self._registration.published()
 
     async def _check_target(self, topic: str, group: str, highest: int) -> None:
-        """A seal cannot be taken back: the other group has to answer, take our word, and have room."""
+        """Check that the target responds, authorizes this broker and has capacity, because a seal cannot be undone."""
         nothing = _HandOver(topic=topic, chains={}, readers={}, settings={}).to_json()
         response = await self._owners.request(topic, group, Command(code=RequestCode.HAND_OVER_QUEUES, body=nothing))
         ext = succeeded(response).ext
         if int(ext["logical"]) <= highest or int(ext["physical"]) + LOGICAL_QUEUES_MAX > QUEUE_MAX:
-            raise _bad(f"{group} does not know queue {highest} of {topic}, or has used up its physical queues")
+            raise _bad(
+                f"{group} has no queue {highest} in its mapping of topic {topic}, or has run out of physical queues"
+            )
 
     @leader_task
     async def run_term(self) -> None:
-        """A term's service: hand over what is sealed, and tidy the chains."""
+        """Hand over sealed queues and clean up the chains, for the duration of one leader term."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_tidy)
+            nursery.start_soon(self._run_cleanup)
             busy: set[tuple[str, str]] = set()  # membership only
             while True:
                 changed = self._owners.changed
@@ -330,13 +345,13 @@ class Moves(Feature):
             except (Refused, ReplicatorError) as error:
                 if not logged:
                     extra = {"topic": topic, "to": group, "error": str(error)}
-                    log.warning("logical queues wait for their new group, trying on", extra=extra)
+                    log.warning("cannot hand over logical queues to their new replica group, retrying", extra=extra)
                 logged = True
                 await trio.sleep(AGAIN_S)
         busy.remove((topic, group))
 
     async def _hand_over(self, topic: str, group: str) -> bool:
-        """Steps 2 and 3, for all that goes to this group. False: nothing does."""
+        """Run steps 2 and 3 for all queues that are moving to `group`. Return False if there are none."""
         info = await self._owners.topic(topic)
         leaving = {queue: info.mapping.chains[queue] for queue in sorted(info.mapping.leaving)}
         chains = {queue: chain for queue, chain in leaving.items() if chain[-1].group == group}
@@ -355,7 +370,7 @@ class Moves(Feature):
                     in_flight = export_in_flight(tables.pop, consumers.gid, key, self._admission.log_time())
                     if in_flight is not None and in_flight.op_bytes > capacity:
                         log.warning(
-                            "too many messages are in flight to move with their queue, and are delivered again",
+                            "too many in-flight messages to move with their queue, so they will be redelivered",
                             extra={"topic": topic, "queue": queue, "group": consumers.name},
                         )
                         in_flight = None
@@ -380,14 +395,14 @@ class Moves(Feature):
         places = sorted(place for place in {*pop.places(), *pop.batches()} if place[1] in keys)
         return [op for gid, key in places for op in forget_in_flight(pop, gid, key)]
 
-    # --- the new home
+    # --- the new owner
 
     @route(RequestCode.HAND_OVER_QUEUES)
     async def take_over(self, request: Request) -> bytes:
-        """Code 9031, from the old home. What has arrived before changes nothing."""
+        """Take over queues from their old owner. Queues that have already arrived are left unchanged."""
         body = _HandOver.from_json(request.command.body)
         if any(reader.inFlight for readers in body.readers.values() for reader in readers.values()):
-            with suppress(Refused):  # then they are delivered again, which is better than a queue that waits
+            with suppress(Refused):  # redelivering the in-flight messages is better than blocking the queue
                 await self._peers.raise_level(LEVEL_5, "pop on logical queues")
         await self._replicator.barrier()
         info = await self._owners.topic(body.topic)
@@ -399,10 +414,10 @@ class Moves(Feature):
             if known is not None and known[-1].generation >= last.generation:
                 continue
             used = last.queue in mapping.items or self._admission.view.next_offset(key_of(info.tid, last.queue))
-            if last.start != UNDECIDED or used or last.queue >= physical:  # else mqadmin has reserved it
+            if last.start != UNDECIDED or used or last.queue >= physical:  # otherwise mqadmin has reserved it
                 last, physical = last._replace(queue=physical), physical + 1
             mapping = replace(mapping.with_chains({queue: (*sealed, last)}), leaving=mapping.leaving - {queue})
-            ops += self._forget_in_flight(info, [queue])  # it may return before its departure was noted
+            ops += self._forget_in_flight(info, [queue])  # the queue may return before its departure is recorded
             ops += self._readers(info, queue, body)
         if mapping is not info.mapping:
             ops += [ProgressPut(EXPIRING, each, 1) for each in (info.name, names.RETRY_PREFIX) if body.expiring]
@@ -416,11 +431,11 @@ class Moves(Feature):
         except (TypeError, ValueError) as error:
             raise _bad(f"queue {queue}: {error}") from None
         if not 0 <= queue < info.mapping.total or chain[-1].group != self._name:
-            raise _bad(f"queue {queue} of {info.name} does not exist, or is not meant for {self._name}")
+            raise _bad(f"queue {queue} of topic {info.name} does not exist or is not assigned to {self._name}")
         return chain
 
     def _readers(self, info: LogicalTopic, queue: int, body: _HandOver) -> list[Op]:
-        """The ops that give a queue its offsets, leases and locks. Missing consumer groups are created at once."""
+        """Return the ops that store a queue's offsets, leases and locks. Create missing consumer groups immediately."""
         ops: list[Op] = []
         for name, reader in body.readers.get(queue, {}).items():
             if self._admission.view.group(name) is None:
@@ -436,18 +451,20 @@ class Moves(Feature):
             self._leases.inherit(gid, key_of(info.tid, queue), reader.owner)
         return ops
 
-    async def _keep_tidy(self) -> None:
+    async def _run_cleanup(self) -> None:
         while True:
-            await trio.sleep(TIDY_S)
+            await trio.sleep(CLEANUP_S)
             for topic in list(self._state.topics.logical):
                 try:
                     await self._decide(topic)
                     await self._drop_expired(topic)
                 except (Refused, ReplicatorError) as error:
-                    log.debug("chains not tidied", extra={"topic": topic, "error": str(error)})
+                    log.debug(
+                        "cannot clean up the chains of logical queues", extra={"topic": topic, "error": str(error)}
+                    )
 
     async def _decide(self, topic: str) -> None:
-        """Say where the offsets go on, for an mqadmin that was broken off."""
+        """Choose the logical start offsets that an interrupted mqadmin did not set in time."""
         info = await self._owners.topic(topic)
         patience_ms = DECIDE_MS if self._is_awaited(info) else DECIDE_UNREAD_MS
         overdue = {
@@ -463,7 +480,7 @@ class Moves(Feature):
         return info.tid in self._queues.requested or any(info.name in each.subscriptions() for each in groups)
 
     async def _drop_expired(self, topic: str) -> int:
-        """Chains begin with their first piece that still has a message. Returns how many became shorter."""
+        """Drop the mapping items before the first that still has a message. Return the number of chains shortened."""
         info = await self._owners.topic(topic)
         shorter: dict[int, Chain] = {}
         for queue, chain in info.mapping.owned.items():
@@ -471,7 +488,7 @@ class Moves(Feature):
             if served is None or served.chain != chain:
                 return 0
             gone = chain.index((await served.first_item())[0])
-            if any(item.size for item in chain[:gone]):  # else nothing has expired, and the queue may be young
+            if any(item.size for item in chain[:gone]):  # otherwise nothing has expired, and the queue may be young
                 shorter[queue] = chain[gone:]
         if not shorter or await self._owners.topic(topic) is not info:
             return 0
@@ -480,12 +497,12 @@ class Moves(Feature):
 
 
 def _started(queue: int, chain: Chain, item: MappingItem) -> Chain:
-    """The chain, with the start that mqadmin names for its last piece."""
+    """Return the chain with the start offset that mqadmin set for its last mapping item."""
     last = chain[-1]
     if item.gen == last.generation and item.logicOffset in (UNDECIDED, last.start):
         return chain
     if item.gen != last.generation or last.start != UNDECIDED or item.logicOffset < chain[-2].end:
-        raise _bad(f"the mapping of queue {queue} does not fit what is stored: run the command again")
+        raise _bad(f"the mapping of queue {queue} conflicts with the stored one: run the command again")
     return decided(chain, item.logicOffset)
 
 

@@ -1,7 +1,4 @@
-"""Consumer progress, for operators: one group (208), all groups (317), time spans (303), corrections (308).
-
-Also the topics of a group (343) and its subscription (345).
-"""
+"""Administrative requests for the progress, topics and subscriptions of consumer groups."""
 
 from __future__ import annotations
 
@@ -36,17 +33,17 @@ from trimq.wire.paging import Page
 __all__ = ["ProgressAdmin"]
 
 TIMES_MAX = 256
-"""Queues of one answer whose last consumed message is looked up for its time; the rest say 0."""
+"""The maximum number of queues in a response whose last consumed time is looked up. The rest report 0."""
 ROW_BYTES = 180
-"""Of one queue in a response, without its names."""
+"""The size of one queue's row in a response, excluding its names."""
 _NO_GID = -1
-"""Stands for a consumer group that has nothing stored here."""
+"""The placeholder id of a consumer group that has no state in this replica group."""
 _NAME = attrgetter("name")
 _I64_MAX = (1 << 63) - 1
 
 
 class ProgressAdmin(Feature):
-    """Tells about consumer groups of one replica group; register it for a ready leader."""
+    """Reports on the consumer groups of one replica group. Requires a ready leader."""
 
     def __init__(
         self, replica: ReplicaContext, commits: OffsetCommits, statistics: Statistics, backlog: Backlog
@@ -58,7 +55,7 @@ class ProgressAdmin(Feature):
 
     @route(RequestCode.GET_CONSUME_STATS, right=CONSUME_STATS)
     async def progress(self, request: Request) -> bytes:
-        """Code 208: every read queue of the topics that a consumer group reads, or of those asked for."""
+        """Return a consumer group's progress in each read queue of the requested topics, or of all that it reads."""
         header = ConsumeStatsHeader.from_ext(request.ext)
         group = self._state.groups.get(header.consumer_group)
         if group is None and header.subscribed:
@@ -66,8 +63,8 @@ class ProgressAdmin(Feature):
         if group is None:
             raise Refused(
                 ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
-                f"consumer group {header.consumer_group} does not exist here: its first heartbeat creates it,"
-                " or updateSubGroup",
+                f"consumer group {header.consumer_group} does not exist on this broker: start a consumer or run "
+                "updateSubGroup to create it",
             )
         topics = [self._state.topics.get(name.encode()) for name in header.topics()]
         if header.retries:
@@ -92,12 +89,12 @@ class ProgressAdmin(Feature):
 
     @route(RequestCode.GET_BROKER_CONSUME_STATS, right=INSPECT)
     async def all_progress(self, request: Request) -> bytes:
-        """Code 317: each consumer group's progress, one table per topic. Backups take their offsets from it."""
+        """Return every consumer group's progress, in one table per topic. Backups read their offsets from it."""
         budget, lookups = await self._backlog.begin(), iter(range(TIMES_MAX))
         page, found = Page(request.ext), ConsumeStatsList(self._config.broker_name)
         first = (page.after or "").partition("\t")[0]
         groups = sorted((group for group in self._state.groups.all() if group.name >= first), key=_NAME)
-        # None stands for the group itself, so that a long run of groups without topics does not hold up the loop.
+        # None represents the group itself, so that a long run of groups without topics does not block the event loop.
         pairs = ((group, info) for group in groups for info in (None, *sorted(self._read_by(group), key=_NAME)))
         for group, info in page.select(pairs, lambda pair: f"{pair[0].name}\t{pair[1].name if pair[1] else ''}"):
             if info is None:
@@ -115,7 +112,7 @@ class ProgressAdmin(Feature):
     async def _push_retries(
         self, group: GroupInfo, topics: Sequence[str], budget: ScanBudget, lookups: Iterator[int]
     ) -> dict[MQ, OffsetWrapper]:
-        """The queues of a group's own retry topic in which retries of these topics wait, counting only those."""
+        """Return the queues of a group's own retry topic that hold retries of `topics`, counting only those."""
         info = self._state.topics.get(retry_topic(group.name).encode())
         if info is None or not topics or info.name in topics:
             return {}
@@ -132,10 +129,11 @@ class ProgressAdmin(Feature):
         physical: bool = False,
         origins: Sequence[str] = (),
     ) -> dict[MQ, OffsetWrapper]:
-        """A group's backlog in each queue of a topic; `lookups` runs out when no more times are to be looked up.
+        """Return a group's backlog in each queue of a topic.
 
-        `physical`: Java's tools convert the names and the ends of logical queues themselves.
-        `origins`: the topics whose retries count, if not all.
+        Each store time lookup consumes one item of `lookups`. With `physical`, report the names and ends of physical
+        queues, which RocketMQ's Java tools convert themselves. `origins` limits the count to the retries of those
+        topics.
         """
         origin = origins[0] if len(origins) == 1 else subscribed_topic(info.name)
         table: dict[MQ, OffsetWrapper] = {}
@@ -152,13 +150,13 @@ class ProgressAdmin(Feature):
         return table
 
     async def _consumed_ms(self, row: QueueBacklog, lookups: Iterator[int]) -> int:
-        """The store time of the message before the group's offset, if that is kept here; else 0."""
+        """Return the store time of the message before the group's offset, or 0 if it is not stored here."""
         stored = row.queue.stored_at(row.offset - 1) if row.offset > row.queue.bounds()[0] else None
         return 0 if stored is None or next(lookups, None) is None else await self._store.store_time(*stored)
 
     @route(RequestCode.QUERY_CONSUME_TIME_SPAN, right=see_progress("group"))
     async def time_spans(self, request: Request) -> bytes:
-        """Code 303: store times of each queue's first and last message, and of the last one consumed."""
+        """Return the store times of each queue's first, last and last consumed message."""
         header = TimeSpanHeader.from_ext(request.ext)
         info, group = self._topic(header.topic), self._state.groups.get(header.group)
         offsets = self._state.offsets.of_group(group.gid) if group is not None else {}
@@ -180,7 +178,7 @@ class ProgressAdmin(Feature):
 
     @route(RequestCode.QUERY_CORRECTION_OFFSET, right=see_progress("compareGroup"))
     async def corrections(self, request: Request) -> bytes:
-        """Code 308: per queue the lowest offset of the groups, or the largest number where `compareGroup` is lower."""
+        """Return the groups' lowest offset per queue, or the largest int64 where `compareGroup` has a lower one."""
         header = CorrectionOffsetHeader.from_ext(request.ext)
         info = self._topic(header.topic)
         names = [name for name in header.filter_groups.split(",") if name]
@@ -197,7 +195,7 @@ class ProgressAdmin(Feature):
 
     @route(RequestCode.QUERY_TOPICS_BY_CONSUMER, needs=Needs.NOTHING, right=see_group("group"))
     async def topics(self, request: Request) -> bytes:
-        """Code 343: topics that a group has offsets on or subscribes to."""
+        """List the topics that a consumer group subscribes to or has offsets in."""
         header = SubscriptionHeader.from_ext(request.ext)
         live = self._clients.consumer_group(header.group)
         names = set(live.subscriptions()) if live is not None else set()
@@ -210,7 +208,7 @@ class ProgressAdmin(Feature):
 
     @route(RequestCode.QUERY_SUBSCRIPTION_BY_CONSUMER, needs=Needs.NOTHING, right=see_progress("group"))
     async def subscription(self, request: Request) -> bytes:
-        """Code 345: how a connected group subscribes to a topic; nothing when it does not."""
+        """Return a connected consumer group's subscription to a topic, if it has one."""
         header = SubscriptionHeader.from_ext(request.ext)
         live = self._clients.consumer_group(header.group)
         held = live.subscriptions().get(header.topic) if live is not None else None
@@ -222,7 +220,7 @@ class ProgressAdmin(Feature):
         return request.success(body=encode_body(body))
 
     def _read_by(self, group: GroupInfo) -> list[Topic]:
-        """The topics of a group's backlog; while members are connected that subscribe, only what these still read."""
+        """Return the topics of a group's backlog. If subscribed members are connected, return only those they read."""
         found = self._backlog.topics(group)
         live = self._clients.consumer_group(group.name)
         if live is None or not (subscribed := set(live.subscriptions())):
@@ -232,7 +230,7 @@ class ProgressAdmin(Feature):
             info
             for info in found
             if (origin := subscribed_topic(info.name, group.name)) in subscribed
-            or self._subscriptions.by_pattern(group, origin) is not None  # heartbeats do not name what matches
+            or self._subscriptions.by_pattern(group, origin) is not None  # heartbeats do not list matched topics
         ]
 
     def _mq(self, info: Topic, queue: int) -> MQ:

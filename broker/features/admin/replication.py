@@ -1,13 +1,13 @@
-"""Operators' requests on a replica group: members, leader, replication strategy, new groups, suspect logs.
+"""Administrative requests about a replica group: members, leader, replication strategy, new groups, suspect logs.
 
-Raft groups: members (9002), leadership (9003), new groups (9004). Master-slave groups: another strategy (9005), another
-master (9006), a slave joins (9007). The operator's word for a suspect log: 9008.
+`ReplicationAdmin` changes members, transfers leadership, and creates and removes replica groups. `MasterSlaveAdmin`
+changes the strategy, promotes a master, admits a slave, and lets an operator declare a suspect log trusted.
 
-Changes of members, leader and new groups change what the cluster *is*, so they are declared `destructive`.
-All but 9004 are the leader's business and reach it from any replica.
+Requests that change the cluster's topology are declared `destructive`. Those that the leader handles are forwarded to
+it from any replica.
 
-What a slave says of itself when it asks to join is compared with what it says again on the peer link (uuid, id,
-cluster, group): an answer here opens nothing by itself.
+The identity that a slave gives in its join request (uuid, id, cluster, group) is checked again on the peer connection,
+so a successful response grants no access by itself.
 """
 
 from __future__ import annotations
@@ -46,31 +46,32 @@ log = logging.getLogger(__name__)
 
 
 class Hosting(Protocol):
-    """The process, as far as groups come and go by command. Both raise `Refused`."""
+    """The process's interface for adding and removing replica groups at run time. Both methods raise `Refused`."""
 
     hosted: list[ClusterAccounts]
-    """One for each replica that runs in the process."""
+    """One item for each replica that runs in the process."""
 
     async def take(self, header: CreateGroupHeader) -> str:
-        """Open a replica of a new group; returns its client address."""
+        """Open a replica of a new replica group, and return its client address."""
         ...
 
     async def remove(self, header: RemoveGroupHeader) -> bool:
-        """Close a replica. False: a configuration file names it, so the next start opens it again."""
+        """Close a replica. Return False if a configuration file lists it, so that a restart will reopen it."""
         ...
 
 
 class MasterSlaveAdmin(Feature):
-    """Serves one replica."""
+    """Serves the master-slave and suspect log requests of one replica."""
 
     @route(RequestCode.JOIN_GROUP)
     async def join(self, request: Request) -> bytes:
-        """Code 9007, at the ready master."""
+        """Admit a slave to the replica group. Served by the ready master."""
         header = JoinGroupHeader.from_ext(request.ext)
         config = self._config
         if config.cluster_name != header.cluster:
             raise Refused(
-                ResponseCode.INVALID_PARAMETER, f"brokerClusterName is {config.cluster_name} here, not {header.cluster}"
+                ResponseCode.INVALID_PARAMETER,
+                f"this broker's brokerClusterName is {config.cluster_name}, not {header.cluster}",
             )
         replicator = self._replicated(header.group)
         member = member_of(
@@ -88,7 +89,7 @@ class MasterSlaveAdmin(Feature):
 
     @route(RequestCode.SET_GROUP_STRATEGY, destructive=True)
     async def set_strategy(self, request: Request) -> bytes:
-        """Code 9005, at the ready leader: answered when the move is committed."""
+        """Change the replication strategy, and respond once the change is committed. Served by the ready leader."""
         header = SetStrategyHeader.from_ext(request.ext)
         for topic in self._state.topics.all() if header.strategy != "raft" else ():
             if reason := conflict(topic, Use.MASTER_SLAVE):
@@ -101,19 +102,19 @@ class MasterSlaveAdmin(Feature):
 
     @route(RequestCode.PROMOTE_MASTER, needs=Needs.NOTHING, destructive=True)
     async def promote(self, request: Request) -> bytes:
-        """Code 9006, at the candidate."""
+        """Make this replica the master."""
         header = PromoteMasterHeader.from_ext(request.ext)
         replicator = self._replicated(header.group)
         self._check_node(header.node, replicator.node_id)
         try:
             done = await replicator.promote(force=header.force)
         except PromotionRefused as error:
-            raise Refused(ResponseCode.ILLEGAL_OPERATION, f"{header.node} was not made the master: {error}") from None
+            raise Refused(ResponseCode.ILLEGAL_OPERATION, f"cannot promote {header.node} to master: {error}") from None
         return request.success({"epoch": str(done.epoch), "granted": ",".join(done.granted), "mayLose": done.may_lose})
 
     @route(RequestCode.TRUST_LOG, needs=Needs.NOTHING, destructive=True)
     async def trust_log(self, request: Request) -> bytes:
-        """Code 9008, at the suspect replica."""
+        """Trust this replica's suspect log, and report what may be lost."""
         header = TrustLogHeader.from_ext(request.ext)
         replicator = self._replicated(header.group)
         self._check_node(header.node, replicator.node_id)
@@ -126,19 +127,19 @@ class MasterSlaveAdmin(Feature):
     @staticmethod
     def _check_node(wanted: str, own: str) -> None:
         if wanted != own:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"this is {own}: send the request to {wanted} itself")
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"this node is {own}: send the request directly to {wanted}")
 
     def _replicated(self, group: str) -> RaftReplicator:
         if group != self._config.broker_name:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"group {group!r} is not served here: this address serves {self._config.broker_name}",
+                f"replica group {group!r} is not served here: this address serves {self._config.broker_name}",
             )
         return self._replicator
 
 
 class ReplicationAdmin(Feature):
-    """Serves one replica."""
+    """Serves membership changes, leadership transfers, and the creation and removal of replica groups."""
 
     def __init__(self, replica: ReplicaContext, hosting: Hosting | None) -> None:
         super().__init__(replica)
@@ -147,14 +148,16 @@ class ReplicationAdmin(Feature):
 
     @route(RequestCode.CHANGE_GROUP_MEMBERS, destructive=True)
     async def change_members(self, request: Request) -> bytes:
-        """Code 9002. SYSTEM_BUSY says that only time is missing: ask again."""
+        """Change the replica group's membership. SYSTEM_BUSY means that the change may succeed if retried later."""
         header = ChangeMembersHeader.from_ext(request.ext)
         self._check_group(header.group)
         try:
             kind = ChangeKind(header.action)
         except ValueError:
             known = ", ".join(each.value for each in ChangeKind)
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"action {header.action!r} is none of {known}") from None
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"action must be one of {known}, got {header.action!r}"
+            ) from None
         change = MembershipChange(
             kind=kind,
             node_id=header.node,
@@ -175,33 +178,35 @@ class ReplicationAdmin(Feature):
 
     @route(RequestCode.TRANSFER_GROUP_LEADER, destructive=True)
     async def transfer(self, request: Request) -> bytes:
-        """Code 9003."""
+        """Transfer leadership, to the given node if the request has one."""
         header = TransferLeaderHeader.from_ext(request.ext)
         self._check_group(header.group)
         try:
             await self._replicator.transfer(header.node or None)
         except TransferFailed as error:
-            raise Refused(ResponseCode.ILLEGAL_OPERATION, f"leadership was not handed over: {error}") from None
+            raise Refused(ResponseCode.ILLEGAL_OPERATION, f"leadership transfer failed: {error}") from None
         return request.success()
 
     @route(RequestCode.CREATE_GROUP, needs=Needs.NOTHING, destructive=True)
     async def create_group(self, request: Request) -> bytes:
-        """Code 9004: any replica of the process may be asked."""
+        """Open a replica of a new replica group in this process. Any of its replicas serves the request."""
         header = CreateGroupHeader.from_ext(request.ext)
         if self._hosting is None:
             raise Refused(
                 ResponseCode.ILLEGAL_OPERATION,
-                "this process takes no further groups by command: give it another -c file and restart it",
+                "this process cannot add replica groups at run time: restart it with an additional -c file",
             )
         return request.success({"addr": await self._hosting.take(header)})
 
     @route(RequestCode.REMOVE_GROUP, needs=Needs.NOTHING, destructive=True)
     async def remove_group(self, request: Request) -> bytes:
-        """Code 9034, at each replica of the group."""
+        """Close this replica. The request must be sent to each replica of the group."""
         header = RemoveGroupHeader.from_ext(request.ext)
         self._check_group(header.group)
         if self._hosting is None:
-            raise Refused(ResponseCode.ILLEGAL_OPERATION, "this process closes no group by command: stop it")
+            raise Refused(
+                ResponseCode.ILLEGAL_OPERATION, "this process cannot remove replica groups at run time: stop it instead"
+            )
         forgotten = await self._hosting.remove(header)
         return request.success({"store": self._config.store_dir, "forgotten": str(forgotten).lower()})
 
@@ -209,5 +214,5 @@ class ReplicationAdmin(Feature):
         if group != self._group:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"group {group!r} is not served here: this address serves {self._group}",
+                f"replica group {group!r} is not served here: this address serves {self._group}",
             )

@@ -1,9 +1,8 @@
-"""Operators' requests on topics: create, change, delete, list, statistics.
+"""Administrative requests about topics: create, update, delete, list, statistics and consuming groups.
 
-Create and change (17, 18), delete (215), list (21, 305), one (351), statistics (202, 9081), consuming groups (300).
-
-A change that would hide messages is refused unless the request says `force`: fewer read queues while messages in the
-others are unread, and write queues that nobody can read. So is an attribute that has no effect here.
+A change that would hide messages is rejected unless the request sets `force`. That covers removing read queues that
+have unread messages, and adding write queues that cannot be read. Attributes that trimq does not implement are always
+rejected.
 """
 
 from __future__ import annotations
@@ -70,11 +69,11 @@ __all__ = ["TopicAdmin"]
 log = logging.getLogger(__name__)
 
 QUEUES_MAX = 65_536
-"""A queue key has 16 bits for the queue."""
+"""The maximum number of queues in a topic. A queue key has 16 bits for the queue number."""
 TOTALS_BYTES = 48
-"""The most that a topic takes in the response to 9081, without its name."""
+"""The maximum size of one topic in a LIST_TOPIC_TOTALS response, excluding its name."""
 PERM_INHERIT = 1
-"""Of the template of automatic creation: what is created takes its permission from it."""
+"""The permission bit of the template topic, from which auto-created topics inherit their permission."""
 _FILTERS = ("SINGLE_TAG", "MULTI_TAG")
 ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     MESSAGE_TYPE: ("UNSPECIFIED", "NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE", "MIXED"),
@@ -84,7 +83,7 @@ ATTRIBUTES: Final[Mapping[str, tuple[str, ...]]] = {
     KEEP_BYTES: (),
     EXPIRATION: (),
 }
-"""Attributes of a topic, with the values that say what this broker does; those that list none are numbers."""
+"""The topic attributes and their supported values. Those with no listed values are numbers."""
 
 
 class TopicAdmin(Feature):
@@ -108,7 +107,10 @@ class TopicAdmin(Feature):
 
     @route(RequestCode.UPDATE_AND_CREATE_TOPIC, right=CREATE_TOPIC)
     async def create(self, request: Request) -> bytes:
-        """Code 17. Answered when the topic is applied and the name servers know it (or do not answer in a second)."""
+        """Create or update a topic.
+
+        Respond once the change is applied and the name servers have it, waiting at most a second for them.
+        """
         header = CreateTopicHeader.from_ext(request.ext)
         known = self._state.topics.get(header.topic.encode())
         _check_new(header, least=0 if known is not None and not known.write_queues else 1)
@@ -131,10 +133,10 @@ class TopicAdmin(Feature):
 
     @route(RequestCode.UPDATE_AND_CREATE_TOPIC_LIST, right=CREATE_TOPICS)
     async def create_many(self, request: Request) -> bytes:
-        """Code 18: all of them, or none when one is refused."""
+        """Create or update several topics. If any is rejected, change none."""
         wanted = decode_body(request.command.body, CreateTopicList).topicConfigList
         if not wanted:
-            raise Refused(ResponseCode.INVALID_PARAMETER, "the body names no topic (topicConfigList)")
+            raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no topic (topicConfigList)")
         headers: list[CreateTopicHeader] = []
         for config in wanted:
             header = CreateTopicHeader(
@@ -154,7 +156,7 @@ class TopicAdmin(Feature):
             await self._check_hides_nothing(header)
             await self._check_moves_no_keys(header)
             await self._check_limits(request, header)
-            self._ops(header, self._admission.view.topic(header.topic.encode()), "")  # may refuse
+            self._ops(header, self._admission.view.topic(header.topic.encode()), "")  # only to validate
             headers.append(header)
         for header in headers:
             await self._admission.apply(
@@ -164,7 +166,7 @@ class TopicAdmin(Feature):
         return request.success()
 
     async def _check_moves_no_keys(self, header: CreateTopicHeader) -> None:
-        """Raise `Refused` if another replica group has keys of this new topic: more queues would move them."""
+        """Raise `Refused` if this new topic is compacted and has keys elsewhere, which more queues would remap."""
         name, view = header.topic, self._admission.view
         compacted = _attributes(None, header.attributes).get(CLEANUP_POLICY) == COMPACTION
         if view.topic(name.encode()) is not None or not (compacted or kinds_elsewhere(view.tables, name)):
@@ -177,22 +179,28 @@ class TopicAdmin(Feature):
             if each.topicSysFlag & COMPACTED_FLAG and await self._has_messages(name, each.brokerName):
                 raise Refused(
                     ResponseCode.INVALID_PARAMETER,
-                    f"{name} is compacted and has keys in {each.brokerName}, which have to stay in their queues: it"
-                    " takes no more replica groups; copy it to a new topic",
+                    f"cannot add a replica group to compacted topic {name}, because its keys in {each.brokerName} "
+                    "must stay in their queues: copy it to a new topic instead",
                 )
 
     async def _has_messages(self, name: str, group: str) -> bool:
-        """False also if the other replica group cannot be queried."""
+        """Return whether the topic has had messages in another replica group, or False if the query fails."""
         query = Command(code=RequestCode.GET_TOPIC_STATS_INFO, ext={"topic": name})
         try:
             response = succeeded(await self._owners.request(name, group, query))
         except Refused as error:
-            log.warning("a compacted topic may be spread over more replica groups", extra={"error": str(error)})
+            log.warning(
+                "cannot check a compacted topic for keys in another replica group, assuming that it has none",
+                extra={"error": str(error)},
+            )
             return False
         return any(row.maxOffset for row in TopicStatsTable.from_json(response.body).offsetTable.values())
 
     async def _check_limits(self, request: Request, header: CreateTopicHeader) -> None:
-        """A limit deletes messages, so it is guarded as deleting is. Raises `Refused`."""
+        """Validate the attributes and raise the feature level that they need. Raises `Refused`.
+
+        Retention limits and expiration delete messages, so they need the same authorization as deleting the topic.
+        """
         try:
             limits = RetentionLimits.of(_attributes(None, header.attributes))
         except ConfigError as error:
@@ -202,7 +210,7 @@ class TopicAdmin(Feature):
         expires = _attributes(None, header.attributes).get(EXPIRATION, "-1") not in ("-1", "0")
         if expires or any(limits):
             self._access.require(request, DELETE, header.topic)
-        if compacted or lite or any(limits):  # before the feature level is raised, which cannot be undone
+        if compacted or lite or any(limits):  # validate first, because raising the feature level cannot be undone
             self._ops(header, self._admission.view.topic(header.topic.encode()), "")
         if lite:
             await self._peers.raise_level(LEVEL_6, "lite topics")
@@ -214,19 +222,22 @@ class TopicAdmin(Feature):
             if not self._access.on:
                 require_local(request, header.attributes[:100], self._config.admin_allow)
             await self._retention.allow(header.topic, limits.age_ms)
-            log.info("limits for a topic", extra={"topic": header.topic, "by": request.reply.peer, **limits._asdict()})
+            log.info(
+                "setting retention limits for a topic",
+                extra={"topic": header.topic, "by": request.reply.peer, **limits._asdict()},
+            )
 
     def _ops(self, header: CreateTopicHeader, known: Topic | None, who: str) -> list[Op]:
         template = header.topic == names.DEFAULT_TOPIC
         read, write = header.read_queue_nums, header.write_queue_nums
         if known is not None and (read, write) == (known.read_count, known.write_count):
-            # No resize. A topic with logical queues counts those of the cluster, and stores how many it has here.
+            # Not a resize. A topic with logical queues reports the cluster-wide count, but stores the local one.
             read, write = known.read_queues, known.write_queues
         put = self._admission.topic_op(
             header.topic,
             read_queues=read,
             write_queues=write,
-            # Tools fill in 6 when they change queues. Automatic creation ends by autoCreateTopicEnable alone.
+            # Tools send perm 6 when they change queue counts. Only autoCreateTopicEnable may turn auto-creation off.
             perm=header.perm | PERM_INHERIT if template else header.perm,
             filter_type=_FILTERS.index(header.topic_filter_type),
             sys_flag=header.topic_sys_flag,
@@ -234,23 +245,23 @@ class TopicAdmin(Feature):
             attributes=_attributes(known, header.attributes),
         )
         if EXPIRATION in put.attributes and put.attributes.get(MESSAGE_TYPE) != "LITE":
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"{EXPIRATION} needs {MESSAGE_TYPE}=LITE")
-        # The template's queues are a setting of the group, which the next leader goes by.
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"{EXPIRATION} requires {MESSAGE_TYPE}=LITE")
+        # The template's queue count is also a replica group setting, which the next leader applies.
         return [put, ConfigPut("defaultTopicQueueNums", str(header.write_queue_nums), who)] if template else [put]
 
     async def _check_hides_nothing(self, header: CreateTopicHeader) -> None:
-        """Raise `Refused` when the change would make messages unreadable and the operator did not say `force`."""
+        """Raise `Refused` if the change would make messages unreadable and `force` is not set."""
         read, write = header.read_queue_nums, header.write_queue_nums
         known = self._admission.view.topic(header.topic.encode())
         if known is not None and conflict(known, Use.RESIZE):
-            return  # its queues cannot be changed this way
+            return  # this request cannot resize such a topic
         if header.force or (known is not None and (known.read_queues, known.write_queues) == (read, write)):
             return
         if write > read:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"nobody could read what is sent to queues {read} to {write - 1} of {header.topic}: give it as many"
-                f" read queues as write queues (-r {write} -w {write})",
+                f"messages sent to queues {read} to {write - 1} of topic {header.topic} would be unreadable: use "
+                f"as many read queues as write queues (-r {write} -w {write})",
             )
         if known is None or read >= known.read_queues:
             return
@@ -260,18 +271,20 @@ class TopicAdmin(Feature):
         if unread := hidden.messages + sum(queue.pending_end() - end for queue, _, end in spans):
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"{unread} unread messages in queues {read} to {known.read_queues - 1} of {header.topic} would go from"
-                f" sight (not read by {hidden.by}): lower the write queues first (-r {known.read_queues} -w {write},"
-                f" or `trimq topic update --write-queues {write}`), and the read queues when consumers have caught up;"
-                " `trimq admin updateTopic --hide-unread` does it now",
+                f"removing read queues {read} to {known.read_queues - 1} of topic {header.topic} would hide "
+                f"unread messages ({unread} not read by {hidden.by}): reduce the write queues first (-r "
+                f"{known.read_queues} -w {write}, or `trimq topic update --write-queues {write}`) and the read "
+                "queues once consumers have caught up, or force it with `trimq admin updateTopic --hide-unread`",
             )
 
     @route(RequestCode.DELETE_TOPIC_IN_BROKER, right=DELETE_TOPIC, destructive=True)
     async def delete(self, request: Request) -> bytes:
-        """Code 215: configuration, queues, subscriptions and pop retries go; deleting what does not exist is fine."""
+        """Delete a topic with its queues, subscriptions and pop retry topics. Succeed if it does not exist."""
         header = TopicStatsHeader.from_ext(request.ext)
         if not header.topic.strip() or names.is_system_topic(header.topic):
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {header.topic!r} belongs to the system and stays")
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"topic {header.topic!r} is a system topic and cannot be deleted"
+            )
         info = self._admission.view.topic(header.topic.encode())
         if info is not None:
             await self._admission.apply(
@@ -282,7 +295,7 @@ class TopicAdmin(Feature):
 
     @route(RequestCode.GET_ALL_TOPIC_CONFIG, needs=Needs.NOTHING, right=LOGIN)
     async def all_topics(self, request: Request) -> bytes:
-        """Code 21."""
+        """List the configurations of the topics that the account may see."""
         version, logical = data_version(self._state, self._replicator), mapping_infos(self._state)
         page, table, by_name = Page(request.ext), dict[str, TopicConfig](), attrgetter("name")
         for count, info in enumerate(page.select(sorted(self._state.topics.all(), key=by_name), by_name), 1):
@@ -297,13 +310,13 @@ class TopicAdmin(Feature):
 
     @route(RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER, needs=Needs.NOTHING, right=LOGIN)
     async def system_topics(self, request: Request) -> bytes:
-        """Code 305."""
+        """List the system topics."""
         found = [info.name for info in self._state.topics.all() if names.is_system_topic(info.name)]
         return request.success(body=TopicList(topicList=sorted(found)).to_json())
 
     @route(RequestCode.GET_TOPIC_CONFIG, right=SEE_TOPIC)
     async def one_topic(self, request: Request) -> bytes:
-        """Code 351. Tools of 5.x ask for it before they read statistics."""
+        """Return the configuration of one topic. RocketMQ 5.x tools request it before they read statistics."""
         info = self._topic(request)
         config = topic_config(info)
         if detail := await mapping_detail(info, self._owners, for_java=request.command.is_of_java_5):
@@ -312,7 +325,10 @@ class TopicAdmin(Feature):
 
     @route(RequestCode.GET_TOPIC_STATS_INFO, right=SEE_TOPIC)
     async def statistics(self, request: Request) -> bytes:
-        """Code 202: one row per queue, empty ones too, with all that was acknowledged: backups go by it."""
+        """Return the offsets of every queue, including empty ones.
+
+        They cover all acknowledged messages, which backups rely on.
+        """
         await self._replicator.barrier()
         info = self._topic(request)
         table: dict[MQ, TopicOffset] = {}
@@ -323,13 +339,13 @@ class TopicAdmin(Feature):
             stored = await self._store.store_time(key, end - 1) if end > low else earlier.get(queue, 0)
             mq = MQ(brokerName=self._config.broker_name, queueId=queue, topic=info.name)
             table[mq] = TopicOffset(lastUpdateTimestamp=stored, maxOffset=end, minOffset=low)
-        if not request.command.is_of_java_5:  # Java's tools convert by themselves
+        if not request.command.is_of_java_5:  # RocketMQ's Java tools do the conversion themselves
             table = client_offsets(info, table)
         return request.success(body=TopicStatsTable(offsetTable=table).to_json())
 
     @route(RequestCode.LIST_TOPIC_TOTALS, right=INSPECT)
     async def totals(self, request: Request) -> bytes:
-        """Code 9081: the offsets of every topic, summed over its queues here. Reads nothing from the disk."""
+        """Return each topic's offsets, summed over its local queues, without reading from disk."""
         await self._replicator.barrier()
         page, totals, by_name = Page(request.ext), dict[str, tuple[int, int]](), attrgetter("name")
         queues = self._store.queues
@@ -344,7 +360,7 @@ class TopicAdmin(Feature):
 
     @route(RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, right=SEE_TOPIC)
     async def consumed_by(self, request: Request) -> bytes:
-        """Code 300: consumer groups that have a subscription to the topic, or a member that declares one."""
+        """List the consumer groups that have a subscription to the topic, or a member that declares one."""
         header = TopicStatsHeader.from_ext(request.ext)
         found = {
             name
@@ -371,22 +387,23 @@ def _check_new(header: CreateTopicHeader, least: int = 1) -> None:
     try:
         names.check_topic(header.topic)
     except BadName as error:
-        raise Refused(ResponseCode.INVALID_PARAMETER, f"bad topic name: {error}") from None
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"invalid topic name: {error}") from None
     if names.is_reserved(header.topic):
         raise Refused(ResponseCode.INVALID_PARAMETER, f"topic {header.topic} is reserved for the system")
     for what, count in (("readQueueNums", header.read_queue_nums), ("writeQueueNums", header.write_queue_nums)):
         if not least <= count <= QUEUES_MAX:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"{what} = {count}: allowed is 1 to {QUEUES_MAX}")
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"{what} must be 1 to {QUEUES_MAX}, got {count}")
     if not 0 <= header.perm <= 7:
-        raise Refused(ResponseCode.INVALID_PARAMETER, f"perm = {header.perm}: allowed is 2, 4 or 6")
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"perm must be 2, 4 or 6, got {header.perm}")
     if header.topic_filter_type not in _FILTERS:
         raise Refused(
-            ResponseCode.INVALID_PARAMETER, f"topicFilterType = {header.topic_filter_type}: {' or '.join(_FILTERS)}"
+            ResponseCode.INVALID_PARAMETER,
+            f"topicFilterType must be {' or '.join(_FILTERS)}, got {header.topic_filter_type}",
         )
 
 
 def _attributes(known: Topic | None, changes: str) -> dict[str, str]:
-    """Apply `+name=value,-name` to what the topic has. Raises `Refused` for what would have no effect."""
+    """Apply `+name=value,-name` changes to a topic's attributes. Raises `Refused` for an unsupported attribute."""
     attributes = topic_config(known).attributes if known is not None else {}
     for change in filter(None, (part.strip() for part in changes.split(","))):
         name, equals, value = change[1:].partition("=")
@@ -396,7 +413,7 @@ def _attributes(known: Topic | None, changes: str) -> dict[str, str]:
         elif change[0] == "-" and name and not equals:
             attributes.pop(name, None)
         else:
-            raise ProtocolError(f"attributes: {change!r} is neither +name=value nor -name")
+            raise ProtocolError(f"attributes must have the form +name=value or -name, got {change!r}")
     return attributes
 
 
@@ -404,7 +421,7 @@ def _check_attribute(name: str, value: str) -> None:
     allowed = ATTRIBUTES.get(name)
     if allowed is None:
         raise Refused(
-            ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: there are {', '.join(ATTRIBUTES)}"
+            ResponseCode.INVALID_PARAMETER, f"attribute {name} is not supported: use one of {', '.join(ATTRIBUTES)}"
         )
     if (
         name == EXPIRATION
@@ -413,7 +430,7 @@ def _check_attribute(name: str, value: str) -> None:
     ):
         raise Refused(
             ResponseCode.INVALID_PARAMETER,
-            f"{name}={value[:20]}: allowed is 1 to {EXPIRATION_MAX_MINUTES} minutes, or -1",
+            f"{name} must be 1 to {EXPIRATION_MAX_MINUTES} minutes or -1, got {value[:20]}",
         )
     if allowed and value not in allowed:
         raise Refused(

@@ -1,7 +1,7 @@
-"""The catalog: what is true of the whole cluster, though each replica group keeps its own copy in its log.
+"""The catalog: cluster-wide metadata, of which each replica group keeps a copy in its log.
 
-- `topic_kinds`: the topics of other replica groups that a send must not create here,
-- `entries`: the tables as catalog entries, and entries into the tables,
-- `requests`: reading and merging by request,
-- `copying`: what a new replica group, or a new topic, takes from the other replica groups.
+- `topic_kinds`: the topics of other replica groups that a send must not create here
+- `entries`: conversion between the tables and catalog entries
+- `requests`: the requests that read and merge the catalog
+- `copying`: copying entries from other replica groups for a new replica group or topic
 """

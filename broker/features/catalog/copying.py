@@ -1,17 +1,18 @@
-"""Copies the catalog from the other replica groups of the cluster while this replica leads.
+"""Copies the catalog from the cluster's other replica groups while this replica is the leader.
 
 **A new replica group** copies their catalogs before it registers as a leader, so no client is routed to it earlier. It
-does not wait for a replica group that is down or has no leader: a row in its log says that copying is incomplete, and
-it goes on in the background, limited to what was set before this replica group began to serve.
+does not wait for a replica group that is down or has no leader. Instead it records in its log that copying is
+incomplete, and continues in the background, copying only what was set before it started serving.
 
-**A new topic** gets the subscriptions that it has elsewhere, so a consumer group that is offline is owed its messages.
-So do all topics when a term begins, since the replica group may have been down, and a topic in which a consumer group
-without a subscription asks where to start.
+**A new topic** gets the subscriptions that it has in other replica groups, so that an offline consumer group misses
+none of its messages. The same happens for all topics when a term starts, since the replica group may have been down,
+and for a topic in which a consumer group without a subscription requests its start offset.
 
 **A locked replica group** (`broker.features.cluster_accounts`) copies the accounts of its neighbours.
 
-Another replica group is read through its leader, as the account of `innerClientAuthenticationCredentials` or
-`initAuthenticationUser`, or from a replica in this process. Without either, `trimq broker sync` does the copying.
+Another replica group is read from a replica in this process, or through its leader with the account of
+`innerClientAuthenticationCredentials` or `initAuthenticationUser`. If neither is possible, an operator must run `trimq
+broker sync`.
 """
 
 from __future__ import annotations
@@ -46,20 +47,20 @@ log = logging.getLogger(__name__)
 
 READ_TIMEOUT_S = 5.0
 ATTEMPT_TIMEOUT_S = 10.0
-"""Longest delay of a new leader's registration."""
+"""The timeout for one attempt to copy, which limits how long a new leader's registration is delayed."""
 LOOKUP_TIMEOUT_S = 0.5
-"""For the name server, and again for the other replica groups, while a consumer waits."""
+"""The timeout while a consumer waits. It applies to the name server, and again to the other replica groups."""
 RETRY_S = 0.5
 RETRY_MAX_S = 10.0
 TOPICS_PAUSE_S = 0.05
-"""Topics that are created within this time after a copy share the next one."""
+"""The pause after a copy. Topics that are created during it share the next copy."""
 TOPICS_MAX = 1_000
 UNLOCK_AFTER_S = 5.0
-"""A command that creates the first accounts goes from group to group, and has this long to reach this one."""
+"""How long a command that creates the first accounts, one replica group at a time, has to reach this one."""
 
 
 class CatalogCopier(Feature):
-    """Each `run_*` method is a task of the ready leader."""
+    """Copies the catalog. Each `run_*` method is a task of the ready leader."""
 
     def __init__(
         self,
@@ -81,15 +82,18 @@ class CatalogCopier(Feature):
         self._topics_changed = trio.Event()
         self._state.on_topics.append(lambda: self._topics_changed.set())
         self._lookups: dict[str, trio.Event] = {}
-        """By topic: set when the copy that a consumer waits for is over."""
-        self._subscriptions.look_elsewhere = self._copy_subscriptions
+        """Topic → an event that is set when the copy that a consumer is waiting for has finished."""
+        self._subscriptions.fetch_remote = self._copy_subscriptions
         registration.may_lead = self.may_serve
         lock.catalog = catalog.entries
 
     # --- a new replica group
 
     async def may_serve(self) -> bool:
-        """False while the replica group is new and no name server has listed the others. Waits for one attempt."""
+        """Return False while the replica group is new and no name server has listed the others.
+
+        Wait for the first attempt to copy before deciding.
+        """
         if catalog_state(self._state) != "new":
             return True
         with trio.move_on_after(ATTEMPT_TIMEOUT_S + RETRY_S):
@@ -97,7 +101,10 @@ class CatalogCopier(Feature):
         return self._released
 
     async def accounts_copied(self) -> None:
-        """Return when accounts from the configuration would no longer unlock this group without the cluster's."""
+        """Wait until it is safe to create the configured accounts.
+
+        Creating them earlier could unlock this replica group before it has the cluster's accounts.
+        """
         await self.may_serve()
         while self._access.locked and self._lock.has_neighbour_with_accounts():  # noqa: ASYNC110  (two conditions)
             await trio.sleep(RETRY_S)
@@ -149,7 +156,7 @@ class CatalogCopier(Feature):
         config, highest = self._config, 0
         self._topics_changed.set()
         pending: list[tuple[int, list[str], set[str]]] = []
-        """When topics were created, their names, and the replica groups that have been read for them."""
+        """Batches of new topics: when they were created, their names, and the replica groups already read for them."""
         while True:
             with trio.move_on_after(RETRY_MAX_S if pending else float("inf")):
                 await self._topics_changed.wait()
@@ -185,10 +192,10 @@ class CatalogCopier(Feature):
         finally:
             self._lookups.pop(topic).set()
 
-    # --- reading the others
+    # --- reading other replica groups
 
     async def _other_groups(self) -> dict[str, str] | None:
-        """The other replica groups of the cluster → their leader's address, if any. None: no name server responds."""
+        """Map the cluster's other replica groups to their leader's address or "". None if no name server responds."""
         config, groups = self._config, dict.fromkeys(self._lock.neighbour_catalogs(), "")
         if config.namesrv or config.address_page:
             request = Command(code=RequestCode.GET_BROKER_CLUSTER_INFO, ext=ClusterInfoHeader(missing=True).to_ext())
@@ -221,7 +228,7 @@ class CatalogCopier(Feature):
             for entry in found[group]
             if before_ms is None or entry.value is None or entry.timeMs <= before_ms
         ]
-        # Accounts need all members of this replica group to be up, and the rest must not wait for that.
+        # Merge accounts separately. They need every replica of this group to be up, and must not hold up the rest.
         merged = await self._merge([each for each in entries if each.kind == ACCOUNT])
         merged &= await self._merge([each for each in entries if each.kind != ACCOUNT])
         return set(found) if merged else set()
@@ -231,24 +238,22 @@ class CatalogCopier(Feature):
             if any(each.value is not None for each in entries) and (added := await self._catalog.merge(entries)):
                 log.info("catalog entries copied", extra={"broker": self._config.broker_name, "entries": len(added)})
         except (Refused, Overloaded, TrimqError) as error:
-            log.warning(
-                "the catalog is not copied yet", extra={"broker": self._config.broker_name, "error": str(error)}
-            )
+            log.warning("cannot copy the catalog yet", extra={"broker": self._config.broker_name, "error": str(error)})
             return False
         return True
 
     async def _read(self, group: str, address: str, topics: Collection[str]) -> list[CatalogEntry] | None:
-        """None: try again later."""
+        """Read another replica group's catalog. Return None if the read should be retried later."""
         neighbours = self._lock.neighbour_catalogs()
         neighbour = neighbours.get(group)
         login = self._config.inner_account or self._config.first_account
         may_log_in = login is not None or not self._access.on
-        # A neighbour may be a moment behind its leader, which matters for a subscription that was made just now.
+        # A neighbour may lag behind its leader and miss a subscription that was just created.
         if neighbour is not None and not (topics and address and may_log_in):
             return await neighbour(topics)
         if not address or (group in neighbours and not may_log_in):
             return None
-        reason = "accounts are on, and innerClientAuthenticationCredentials is not set"
+        reason = "accounts are enabled, but innerClientAuthenticationCredentials is not set"
         with trio.move_on_after(READ_TIMEOUT_S) as scope:
             try:
                 if may_log_in:
@@ -256,23 +261,23 @@ class CatalogCopier(Feature):
                     challenge = f"{self._config.broker_name} {self._clock.wall_ms()}"
                     invoke = partial(self._signed, address)
                     entries = await read_catalog(invoke, topics=topics, secret=secret, challenge=challenge)
-                    # Only a sealed account proves that its sender belongs to the cluster.
+                    # Accept accounts only if they are sealed, which proves that the sender belongs to the cluster.
                     return [each for each in entries or () if secret or each.kind != ACCOUNT]
             except TrimqError as error:
                 if not isinstance(error, BrokerError) or error.code != ResponseCode.NO_PERMISSION:
-                    log.debug("catalog not read", extra={"from": group, "error": str(error)})
+                    log.debug("cannot read the catalog", extra={"from": group, "error": str(error)})
                     return None
                 reason = error.remark
         if scope.cancelled_caught:
             return None
         if group in neighbours:
             return await neighbour(topics) if neighbour is not None else None
-        event = "another replica group's catalog cannot be read: run trimq broker sync"
+        event = "cannot read another replica group's catalog: run trimq broker sync"
         log.log(logging.DEBUG if topics else logging.WARNING, event, extra={"from": group, "reason": reason})
         return []
 
     async def _signed(self, address: str, request: Command) -> Command:
-        """The remoting client signs by itself only with the inner account."""
+        """Send a request, signed with the first account if there is no inner account for the client to sign with."""
         if self._config.inner_account is None and self._config.first_account is not None:
             self._config.first_account.sign(request.ext, request.body)
         return await self._invoke(address, request)

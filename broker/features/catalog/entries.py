@@ -1,7 +1,7 @@
-"""One replica group's tables as catalog entries, and entries from elsewhere into its tables.
+"""Exports a replica group's tables as catalog entries, and merges entries from elsewhere into them.
 
-A merge only adds. What the replica group has stays as it is, since RocketMQ's admin requests may set it per broker,
-and what it deleted later than an entry was written does not come back.
+A merge only adds. Existing values are kept, since RocketMQ's admin requests may set them per broker. An entry is
+ignored if the replica group deleted its object after the entry was written.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ __all__ = ["Catalog"]
 T = TypeVar("T")
 
 SLICE = 512
-"""Groups and subscriptions that are listed before other tasks run."""
+"""The number of groups and subscriptions to list before yielding to other tasks."""
 _KINDS = (ACCOUNT, CONSUMER_GROUP, REQUEST_MODE, SUBSCRIPTION, TOPIC)
 
 
 class Catalog(Feature):
-    """Any replica lists its entries; the ready leader merges."""
+    """The catalog of one replica group. Any replica can list it, but only the ready leader can merge."""
 
     def __init__(self, replica: ReplicaContext, peers: Peers, kinds: TopicKinds) -> None:
         super().__init__(replica)
@@ -61,7 +61,7 @@ class Catalog(Feature):
         self._kinds = kinds
 
     async def entries(self, topics: Collection[str] = ()) -> list[CatalogEntry]:
-        """All entries, accounts with their secrets; or those that the consumer groups of some topics need."""
+        """Return all entries, including account secrets, or only those that the consumer groups of `topics` need."""
         state, changed = self._state, self._state.change_times.changed
         if topics and all(state.topics.get(topic.encode(errors="replace")) is None for topic in topics):
             return []
@@ -86,7 +86,10 @@ class Catalog(Feature):
         return [*found, *self._topic_kinds(), *self._deletions()]
 
     async def _subscription_entries(self, topics: Collection[str]) -> list[CatalogEntry]:
-        """Other tasks run between slices. A group that is deleted meanwhile is outdated by its deletion's entry."""
+        """List the subscriptions, yielding to other tasks between slices.
+
+        The entries of a group that is deleted in the meantime are superseded by its deletion entry.
+        """
         groups, found, work = self._state.groups, [], 0
         for gid in list(groups.by_id):
             if work >= SLICE:
@@ -101,7 +104,9 @@ class Catalog(Feature):
         return found
 
     def _time_of(self, record: SubscriptionRecord) -> int:
-        """It exists here, so it is newer than the deletions here, even if it was derived from offsets."""
+        """Return a subscription's time. Since it exists, it postdates the local deletions, even if derived from
+        offsets.
+        """
         deleted = self._state.change_times.deleted
         last = max(deleted[CONSUMER_GROUP].get(record.group, -1), deleted[TOPIC].get(record.topic, -1))
         return max(record.sinceMs, last + 1)
@@ -114,7 +119,11 @@ class Catalog(Feature):
         return (CatalogEntry.of(TOPIC, topic, value) for topic, value in kinds.items())
 
     def _deletions(self) -> Iterator[CatalogEntry]:
-        """That of a topic counts once it is created again: until then it may only have left this replica group."""
+        """Yield the deletion entries.
+
+        A topic's deletion counts only once the topic is recreated. Until then, it may have been removed from this
+        replica group alone.
+        """
         for kind, times in self._state.change_times.deleted.items():
             for name, time_ms in times.items():
                 if kind != TOPIC or self._state.topics.get(name.encode()) is not None:
@@ -123,10 +132,11 @@ class Catalog(Feature):
     async def merge(
         self, entries: Sequence[CatalogEntry], *, by: tuple[str, str] | None = None, restore: bool = False
     ) -> list[CatalogEntry]:
-        """Add the entries that are missing here, and return them. Entries of unknown kinds are left out.
+        """Add the entries that are missing locally, and return them. Ignore entries of unknown kinds.
 
-        `by`: account and address for the audit trail. `restore`: an operator wants deleted consumer groups and topics
-        back. Raises `Refused` or `ProtocolError` for a bad entry before any is added, and as `Admission.apply` does.
+        `by` is the account and address for the audit trail. With `restore`, also bring back deleted consumer groups and
+        topics. Raises `Refused` or `ProtocolError` for an invalid entry before adding any, and the errors of
+        `Admission.apply`.
         """
         if any(entry.kind == ACCOUNT and entry.value is not None for entry in entries):
             await self._peers.raise_level(ACCOUNTS_LEVEL, "accounts")
@@ -165,7 +175,8 @@ class Catalog(Feature):
             known = tables.groups.get(entry.name)
             return known is None or not configured(known.settings)
         if entry.topic and "*" not in entry.topic and tables.topics.get(entry.topic.encode()) is None:
-            return False  # it would outlive a deletion of the topic; `CatalogCopier` fetches it when the topic comes
+            # it would outlive the topic's deletion, and `CatalogCopier` fetches it if the topic is created
+            return False
         if entry.kind == REQUEST_MODE:
             return self._state.pop.mode(entry.topic, entry.name) is None
         return entry.kind in _KINDS
@@ -180,9 +191,9 @@ class Catalog(Feature):
         return self._subscriptions.get(group, topic) is not None
 
     def _account_ops(self, accounts: Sequence[Account], by: tuple[str, str] | None) -> list[Op]:
-        everybody = [*self._admission.view.tables.accounts.by_name.values(), *accounts]
-        if not any(each.admin and not each.disabled for each in everybody):
-            raise _bad("the first account must be an admin: from then on everybody has to log in")
+        all_accounts = [*self._admission.view.tables.accounts.by_name.values(), *accounts]
+        if not any(each.admin and not each.disabled for each in all_accounts):
+            raise _bad("the first account must be an enabled admin, because creating it turns on authentication")
         why = "from a catalog" if by else "as another replica group has it"
         ops: list[Op] = []
         for account in accounts:
@@ -192,7 +203,7 @@ class Catalog(Feature):
 
 
 def _is_tool(group: str) -> bool:
-    """Tools create their consumer groups wherever they need them."""
+    """Return whether a consumer group belongs to a tool. Tools create theirs wherever they need them."""
     return names.is_system_group(group) or group.startswith("TRIMQ_")
 
 
@@ -220,7 +231,7 @@ def _account(entry: CatalogEntry) -> Account:
     record = _value(entry, AccountRecord)
     try:
         if not 1 <= len(record.secrets) <= 2:
-            raise ValueError("an account has one or two secrets")
+            raise ValueError("an account must have one or two secrets")
         return Account(
             check_name(entry.name),
             tuple(Secret(check_secret(text), since_ms) for text, since_ms in record.secrets),
@@ -241,7 +252,7 @@ def _config(entry: CatalogEntry) -> SubscriptionGroupConfig:
 def _mode(entry: CatalogEntry) -> RequestMode:
     value = _value(entry, SetRequestModeRequest)
     if value.mode not in (PULL, POP):
-        raise _bad(f"{entry}: the mode is PULL or POP")
+        raise _bad(f"{entry}: mode must be PULL or POP")
     return RequestMode(entry.topic, entry.name, value.mode, max(0, value.popShareQueueNum))
 
 

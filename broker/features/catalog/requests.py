@@ -1,8 +1,8 @@
-"""Reading a replica group's catalog (9070) and merging entries into it (9071).
+"""The requests that read a replica group's catalog and merge entries into it.
 
-No response holds a secret in the clear. An account that may inspect the cluster gets one digest of all accounts'
-rights, and an admin a digest of each account. An admin who sends a `challenge` gets the accounts themselves, sealed
-with the secret that signed the request, and the audit trail records that.
+No response contains a secret in plain text. An account that may inspect the cluster gets a single digest of all
+accounts' rights, and an admin gets a digest of each account. An admin who sends a `challenge` gets the accounts
+themselves, sealed with the secret that signed the request, and this is recorded in the audit trail.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ PAGE_BYTES = 2 << 20
 
 
 class CatalogRequests(Feature):
-    """Register it for a ready leader."""
+    """Serves the catalog requests. Requires a ready leader."""
 
     def __init__(self, replica: ReplicaContext, catalog: Catalog) -> None:
         super().__init__(replica)
@@ -40,7 +40,7 @@ class CatalogRequests(Feature):
 
     @route(RequestCode.GET_CATALOG, right=INSPECT)
     async def get(self, request: Request) -> bytes:
-        """Code 9070: one page, in the order of the keys."""
+        """Return one page of the catalog, in key order."""
         body, after = request.command.body, request.ext.get("after", "")
         topics = decode_body(body, set[str]) if body else set()
         await self._replicator.barrier()
@@ -57,7 +57,7 @@ class CatalogRequests(Feature):
         return request.success(body=CatalogPage(entries=page).to_json())
 
     async def _shown(self, request: Request, entries: Sequence[CatalogEntry]) -> list[CatalogEntry]:
-        """The entries of accounts as this requester may see them."""
+        """Return the account entries in the form that the requester is authorized to see."""
         who, known = self._access.account_of(request.command), self._state.accounts.by_name
         challenge = request.ext.get("challenge")
         deletions = [each for each in entries if each.value is None]
@@ -66,7 +66,7 @@ class CatalogRequests(Feature):
             return deletions if who is not None and who.admin else []
         if not who.admin:
             if challenge:
-                raise Refused(ResponseCode.NO_PERMISSION, f"{who.name} may not read accounts: that needs an admin")
+                raise Refused(ResponseCode.NO_PERMISSION, f"{who.name} may not read accounts: use an admin account")
             digest = _digest([known[name] for name in sorted(known)], secrets=False)
             return [CatalogEntry.of(ACCOUNT, "", {"digest": digest})]
         if not challenge:
@@ -80,7 +80,7 @@ class CatalogRequests(Feature):
 
     @route(RequestCode.MERGE_CATALOG)
     async def merge(self, request: Request) -> bytes:
-        """Code 9071: the response lists the entries that were added, without their values."""
+        """Merge entries into the catalog, and list those that were added, without their values."""
         entries = CatalogPage.from_json(request.command.body).entries
         access = self._access
         if access.trusts_by_address and (access.locked or any(each.kind == ACCOUNT for each in entries)):
@@ -104,7 +104,9 @@ def _sealed(request: Request, who: Account, context: str, value: object) -> str:
 
 
 def _digest(accounts: Sequence[Account], *, secrets: bool) -> str:
-    """Equal for accounts that admit the same requests, whenever and in whichever order they were set up."""
+    """Return a digest that is equal for accounts that authorize the same requests, regardless of creation time or
+    order.
+    """
     facts = [
         (
             each.name,

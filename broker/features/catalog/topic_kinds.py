@@ -1,8 +1,8 @@
-"""Follows the name servers' table of topics that are not plain, and keeps it in the log.
+"""Tracks the name servers' table of non-plain topics, and stores it in the log.
 
-While the replica groups of such a topic are down it has no route, and a send would create it here as a plain topic:
-one that ignores tombstones, priorities or limits, or that the consumers of logical queues never read. Automatic
-creation refuses these names. An operator's request creates what it names.
+While all replica groups of such a topic are down, it has no route, and a send would auto-create it here as a plain
+topic. That topic would ignore tombstones, priorities or limits, or never be read by the consumers of the logical
+queues. Auto-creation therefore rejects these names. An operator can still create them explicitly.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from trimq.wire.command import Command
 __all__ = ["TopicKinds"]
 
 POLL_S = 30.0
-"""How long a poll is held, and the pause after a name server has refused one."""
+"""The long polling timeout, and the pause after a name server rejects a poll."""
 BYTES_PER_S = 1 << 20
 """Limits how often a large table is fetched while many topics are being created."""
 OPS_PER_ENTRY = 1_000
 
 
 class TopicKinds(Feature):
-    """Runs while this replica is the ready leader."""
+    """Keeps the table up to date while this replica is the ready leader."""
 
     def __init__(self, replica: ReplicaContext, registration: Registration) -> None:
         super().__init__(replica)
         self._registration = registration
         self._listed: frozenset[str] = frozenset()
-        """The replica groups that the name server has told of."""
+        """The replica groups that the name server has listed."""
         self.polled = trio.Event()
-        """Set once a name server has responded, or none has."""
+        """Set after the first poll, whether or not a name server responded."""
 
     @leader_task
     async def run_term(self) -> None:
@@ -60,7 +60,7 @@ class TopicKinds(Feature):
         self.polled.set()
 
     async def _store_listed(self, listed: Mapping[str, Mapping[str, str]]) -> None:
-        """A replica group that is not listed keeps its topics: the name server may have restarted while it was down."""
+        """Store the table. An unlisted replica group keeps its topics, since the name server may have restarted."""
         self._listed = frozenset(listed)
         tables = self._admission.view.tables
         known = all_kinds_elsewhere(tables)
@@ -73,7 +73,9 @@ class TopicKinds(Feature):
             await self._admission.apply(ops[at : at + OPS_PER_ENTRY])
 
     def add(self, topic: str, kinds: Mapping[str, str]) -> bool:
-        """Take what another replica group knows of those that the name server does not. Returns whether it was new."""
+        """Add a topic's kinds from another catalog, for groups that the name server has not listed. True if any was
+        new.
+        """
         tables = self._admission.view.tables
         known = kinds_elsewhere(tables, topic)
         covered = {*known, *self._listed, self._config.broker_name}

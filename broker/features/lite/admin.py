@@ -1,4 +1,4 @@
-"""Operators' requests for lite topics: 200074 to 200079."""
+"""Administrative requests about lite topics."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from broker.features.lite.requests import LiteProcessor
 from broker.metadata.lite import bound_topic
 from broker.metadata.topic_rules import no_lite_topics
 from broker.metadata.topics import Topic
-from broker.queues.lite import Lane
+from broker.queues.lite import Subqueue
 from broker.server.request import Refused, Request
 from broker.server.routes import route
 from trimq.message.lite import ALL_LITE_TOPICS
@@ -48,7 +48,7 @@ class LiteAdmin(Feature):
 
     @route(RequestCode.GET_BROKER_LITE_INFO, pool="query", right=INSPECT)
     async def broker_info(self, request: Request) -> bytes:
-        """Code 200074."""
+        """Return this replica group's lite topic totals, its parent topics and their bound consumer groups."""
         parents = self._parents()
         bound = {topic.name: self._bound_to(topic) for topic in parents}
         groups = [await self._lite.group(name) for each in bound.values() for name in each]
@@ -57,7 +57,7 @@ class LiteAdmin(Feature):
             liteSubscriptionCount=sum(len(each.names) for group in groups for each in group.members.by_id.values()),
             orderInfoCount=sum(group.backlog.in_flight for group in groups),
             cqTableSize=sum(topic.read_count for topic in parents),
-            offsetTableSize=sum(len(group.backlog.lanes()) for group in groups),
+            offsetTableSize=sum(len(group.backlog.subqueues()) for group in groups),
             eventMapSize=sum(len(group.backlog.ready) for group in groups),
             topicMeta={topic.name: _minutes(topic) for topic in parents},
             groupMeta=bound,
@@ -66,7 +66,7 @@ class LiteAdmin(Feature):
 
     @route(RequestCode.GET_PARENT_TOPIC_INFO, pool="query", right=SEE_TOPIC)
     async def parent_info(self, request: Request) -> bytes:
-        """Code 200075."""
+        """Return a parent topic's expiration, bound consumer groups and number of lite topics."""
         topic = self._lite.parent(TopicStatsHeader.from_ext(request.ext).topic)
         body = ParentTopicInfo(
             topic=topic.name,
@@ -79,7 +79,7 @@ class LiteAdmin(Feature):
 
     @route(RequestCode.GET_LITE_TOPIC_INFO, pool="query", right=SEE_PARENT)
     async def topic_info(self, request: Request) -> bytes:
-        """Code 200076. The offsets are those of the parent's queue."""
+        """Return a lite topic's subscribers and stored messages. The offsets are those of the parent's queue."""
         header = LiteTopicHeader.from_ext(request.ext)
         topic, subscribers = self._lite.parent(header.parent_topic), []
         for name in self._bound_to(topic):
@@ -93,22 +93,24 @@ class LiteAdmin(Feature):
             liteTopic=header.lite_topic,
             subscriber=subscribers,
             topicOffset=TopicOffset(
-                minOffset=min((lane.offsets[0] for lane in stored), default=0),
+                minOffset=min((subqueue.offsets[0] for subqueue in stored), default=0),
                 maxOffset=_end(stored),
-                lastUpdateTimestamp=max((lane.last_ms for lane in stored), default=0),
+                lastUpdateTimestamp=max((subqueue.last_ms for subqueue in stored), default=0),
             ),
             shardingToBroker=bool(stored),
-            messageCount=sum(len(lane.offsets) for lane in stored),
+            messageCount=sum(len(subqueue.offsets) for subqueue in stored),
         )
         return request.success(body=body.to_json())
 
     @route(RequestCode.GET_LITE_CLIENT_INFO, pool="query", right=(*see_group("group"), *SEE_PARENT))
     async def client_info(self, request: Request) -> bytes:
-        """Code 200077."""
+        """Return one client's lite topic subscriptions and last activity."""
         header = LiteClientHeader.from_ext(request.ext)
         topic, group = self._lite.parent(header.parent_topic), await self._group(header.group)
         if group.backlog.topic != topic.name:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"{header.group} is bound to {group.backlog.topic}")
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, f"consumer group {header.group} is bound to {group.backlog.topic}"
+            )
         body = LiteClientInfo(parentTopic=topic.name, group=header.group, clientId=header.client_id)
         if (member := group.members.by_id.get(header.client_id)) is not None:
             body = LiteClientInfo(
@@ -124,22 +126,22 @@ class LiteAdmin(Feature):
 
     @route(RequestCode.GET_LITE_GROUP_INFO, pool="query", right=see_group("group"))
     async def group_info(self, request: Request) -> bytes:
-        """Code 200078: a group's lag, in one lite topic or with those that have the most and the oldest."""
+        """Return a group's lag in one lite topic, or in total with the lite topics whose lag is largest and oldest."""
         header = LiteGroupHeader.from_ext(request.ext)
         group = await self._group(header.group)
         topic = self._lite.parent(group.backlog.topic)
         await group.scan_all()
         stored = await self._stored(topic, header.lite_topic) if header.lite_topic else []
         counts, firsts = defaultdict[str, int](int), defaultdict[int, list[tuple[int, str]]](list)
-        for lane in group.backlog.unfinished(header.lite_topic or None):
-            counts[lane.name] += len(lane.offsets)
-            firsts[lane.key].append((lane.offsets[0], lane.name))
+        for subqueue in group.backlog.unfinished(header.lite_topic or None):
+            counts[subqueue.name] += len(subqueue.offsets)
+            firsts[subqueue.key].append((subqueue.offsets[0], subqueue.name))
         top = min(max(header.top_k, 1), TOP_MAX)
         oldest = {name for each in firsts.values() for _, name in heapq.nsmallest(top, each)}
         largest = heapq.nlargest(top, counts, key=counts.__getitem__)
         lags = {name: await self._lag(group, name, counts[name]) for name in sorted({*oldest, *largest})}
         by_age = sorted(lags.values(), key=lambda each: each.earliestUnconsumedTimestamp)
-        offset = min((first for lane in stored for first, _ in firsts[lane.key]), default=_end(stored))
+        offset = min((first for subqueue in stored for first, _ in firsts[subqueue.key]), default=_end(stored))
         body = LiteGroupInfo(
             group=header.group,
             parentTopic=topic.name,
@@ -154,15 +156,15 @@ class LiteAdmin(Feature):
 
     @route(RequestCode.TRIGGER_LITE_DISPATCH, pool="query")
     async def dispatch(self, request: Request) -> bytes:
-        """Code 200079: check all of a group's lite topics for messages, and serve its held pops."""
+        """Check all of a group's lite topics for messages, and serve its held pops."""
         group = await self._group(LiteGroupHeader.from_ext(request.ext).group)
         await group.scan_all()
-        ready = sum(lane in group.backlog.ready for lane in group.backlog.unfinished())
+        ready = sum(subqueue in group.backlog.ready for subqueue in group.backlog.unfinished())
         group.wake()
         return request.success({"ready": str(ready)})
 
     async def _lag(self, group: LiteGroup, name: str, count: int) -> LiteLag:
-        firsts = [(self._queues.find(lane.key), lane.offsets[0]) for lane in group.backlog.lanes(name)]
+        firsts = [(self._queues.find(subqueue.key), subqueue.offsets[0]) for subqueue in group.backlog.subqueues(name)]
         times = [await queue.time_at(group.backlog.group, offset) for queue, offset in firsts if queue is not None]
         return LiteLag(liteTopic=name, lagCount=count, earliestUnconsumedTimestamp=min(times, default=-1))
 
@@ -175,24 +177,26 @@ class LiteAdmin(Feature):
     async def _group(self, name: str) -> LiteGroup:
         info = self._admission.view.group(name)
         if info is None:
-            raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {name} does not exist here")
+            raise Refused(
+                ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {name} does not exist on this broker"
+            )
         if not bound_topic(info):
             raise Refused(ResponseCode.INVALID_PARAMETER, f"consumer group {name} does not consume lite topics")
         return await self._lite.group(name)
 
     async def _count(self, topic: Topic) -> int:
         now = self._clock.wall_ms()
-        return sum([len(await self._lite.directory.lanes(queue, now)) for queue in self._queues.served(topic)])
+        return sum([len(await self._lite.directory.subqueues(queue, now)) for queue in self._queues.served(topic)])
 
-    async def _stored(self, topic: Topic, name: str) -> list[Lane]:
+    async def _stored(self, topic: Topic, name: str) -> list[Subqueue]:
         now = self._clock.wall_ms()
-        lanes = [await self._lite.directory.find(queue, name, now) for queue in self._queues.served(topic)]
-        return [lane for lane in lanes if lane is not None and lane.offsets]
+        subqueues = [await self._lite.directory.find(queue, name, now) for queue in self._queues.served(topic)]
+        return [subqueue for subqueue in subqueues if subqueue is not None and subqueue.offsets]
 
 
 def _minutes(topic: Topic) -> int:
     return topic.lite_expiration_ms // 60_000 or -1
 
 
-def _end(stored: Sequence[Lane]) -> int:
-    return max((lane.offsets[-1] + 1 for lane in stored), default=0)
+def _end(stored: Sequence[Subqueue]) -> int:
+    return max((subqueue.offsets[-1] + 1 for subqueue in stored), default=0)

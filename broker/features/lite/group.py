@@ -1,7 +1,7 @@
 """Serves one consumer group that is bound to a parent topic: its held pops, subscriptions and seeks.
 
-One task per group reads the queues and answers the pops. A delivery is an ordinary pop lease, so acknowledgements,
-renewals, timeouts and dead letters take the ways of `broker.features.pop`.
+One task per group reads the queues and responds to the pops. A delivery is an ordinary pop lease, so
+`broker.features.pop` handles acknowledgements, renewals, timeouts and dead letters.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from broker.log.requests import Refused, Response
 from broker.metadata.groups import GroupInfo
 from broker.metadata.lite import LiteSettings
 from broker.metadata.ops import PopTake, queue_of, tid_of
-from broker.queues.lite import WAITING_MAX, Lane, LiteBacklog
+from broker.queues.lite import WAITING_MAX, LiteBacklog, Subqueue
 from broker.queues.lite_directory import LiteDirectory
 from broker.queues.queue import Queue
 from broker.replication.base import Overloaded
@@ -46,9 +46,9 @@ log = logging.getLogger(__name__)
 
 SWEEP_S: Final = 5.0
 AGAIN_S: Final = 0.2
-"""After a read or a write that failed."""
+"""The pause after a failed read or write."""
 EVICTED_MAX: Final = 128
-"""Names in one response."""
+"""The maximum number of taken-over lite topics listed in one response."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -57,7 +57,7 @@ class LiteWait(PopWait):
 
 
 class LiteGroup(Feature):
-    """Lives as long as the group and the leader's term."""
+    """The lite topic service of one consumer group. It lasts until the group is deleted or the leader's term ends."""
 
     def __init__(
         self,
@@ -111,7 +111,7 @@ class LiteGroup(Feature):
                                 sweep_at = trio.current_time() + SWEEP_S
                 except (OSError, StoreError, Refused, Overloaded) as error:
                     group = self.backlog.group
-                    self._log.warning("lite topics cannot be served now", group, group=group, error=str(error))
+                    self._log.warning("cannot serve lite topics, will retry", group, group=group, error=str(error))
                     await trio.sleep(AGAIN_S)
                     continue
                 if more:
@@ -121,14 +121,17 @@ class LiteGroup(Feature):
                         await self._wake.wait()
 
     async def _step(self) -> bool:
-        """Read on and answer pops. Returns whether there is more to do."""
+        """Scan further and respond to pops. Return whether there is more to do."""
         backlog = self.backlog
         pair = backlog.group, backlog.topic
         if pair not in self._waits and not backlog.expiration_ms:
             return False
         more = await backlog.scan()
         if backlog.full:
-            event = f"{WAITING_MAX} messages of lite topics wait in one queue: consume them, or let them expire"
+            event = (
+                f"one queue has reached the limit of {WAITING_MAX} waiting lite topic messages: consume them, or let "
+                "them expire"
+            )
             self._log.warning(event, backlog.group, group=backlog.group, topic=backlog.topic)
         for wait in self._waits.waiting(pair):
             member = self.members.by_id.get(wait.client_id)
@@ -142,12 +145,12 @@ class LiteGroup(Feature):
         return more
 
     def respond(self, wait: LiteWait, code: int, remark: str, ext: dict[str, str] | None = None) -> None:
-        """A response without messages."""
+        """Send a response without messages."""
         self._waits.release(wait)
         wait.reply.send(self._responses.empty(wait, code, remark, ext))
 
     async def _serve(self, wait: LiteWait, member: Member) -> bool:
-        """Answer a pop if there is something for it. Returns whether it is worth another try."""
+        """Respond to a pop if anything is available for it. Return whether another attempt may succeed."""
         if member.evicted:
             names = list(islice(member.evicted, EVICTED_MAX))
             self.respond(wait, ResponseCode.POLLING_TIMEOUT, "taken over", {UNSUBSCRIBED: ",".join(names)})
@@ -157,22 +160,22 @@ class LiteGroup(Feature):
         ready = self.backlog.ready if ALL_LITE_TOPICS in member.names or self.settings.wildcard else member.ready
         if not ready:
             return False
-        read: list[tuple[Lane, int, bytes]] = []
+        read: list[tuple[Subqueue, int, bytes]] = []
         budget = self._config.hot_bytes if wait.expanded_max < 0 else wait.expanded_max
         refusal = None
-        for lane in list(islice(ready, wait.count)):
+        for subqueue in list(islice(ready, wait.count)):
             try:
-                offset, record = await self._read_first(wait, lane)
-            except Refused as error:  # by an extension, which must not hold up the other lite topics
+                offset, record = await self._read_first(wait, subqueue)
+            except Refused as error:  # an extension's error must not block the other lite topics
                 refusal = error
-                if lane in ready:
-                    ready.move_to_end(lane)
+                if subqueue in ready:
+                    ready.move_to_end(subqueue)
                 continue
             if record:
                 budget -= len(record) if wait.expanded_max < 0 else expanded_size(record, budget)
                 if read and budget < 0:
                     break
-                read.append((lane, offset, record))
+                read.append((subqueue, offset, record))
         read = [each for each in read if each[0] in ready and self.backlog.refresh(each[0]) == each[1]]
         if wait.active and read:
             self._deliver(wait, read)
@@ -181,9 +184,9 @@ class LiteGroup(Feature):
             self.respond(wait, refusal.code, refusal.remark)
         return wait.active
 
-    async def _read_first(self, wait: LiteWait, lane: Lane) -> tuple[int, bytes]:
-        """The offset and the record of a lane's first message. No record: there is none to deliver just now."""
-        offset, queue = self.backlog.refresh(lane), self._queues.find(lane.key)
+    async def _read_first(self, wait: LiteWait, subqueue: Subqueue) -> tuple[int, bytes]:
+        """Return the offset and record of a subqueue's first message. The record is empty if none is deliverable."""
+        offset, queue = self.backlog.refresh(subqueue), self._queues.find(subqueue.key)
         if offset is None or queue is None:
             return 0, b""
         if offset >= queue.bounds()[0]:
@@ -195,21 +198,21 @@ class LiteGroup(Feature):
                     if head.queue_offset == offset:
                         return offset, bytes(raw[head.at : head.at + head.size])
             if found.next_offset <= offset:
-                raise OSError(f"offset {offset} of {queue.topic.name} cannot be read")
-        self.backlog.finish(lane.key, [offset])  # deleted, past its time to live, or dropped by an extension
-        self.backlog.refresh(lane)
+                raise OSError(f"cannot read offset {offset} of topic {queue.topic.name}")
+        self.backlog.finish(subqueue.key, [offset])  # deleted, past its time to live, or dropped by an extension
+        self.backlog.refresh(subqueue)
         return 0, b""
 
-    def _deliver(self, wait: LiteWait, read: Sequence[tuple[Lane, int, bytes]]) -> None:
+    def _deliver(self, wait: LiteWait, read: Sequence[tuple[Subqueue, int, bytes]]) -> None:
         gid, now = self.backlog.gid, self._admission.log_time()
         until = now + wait.invisible_ms
         by_key: dict[int, Part] = {}
-        for lane, offset, record in sorted(read, key=lambda each: each[1]):
-            if (part := by_key.get(lane.key)) is None:
-                queue = self._queues.find(lane.key)
+        for subqueue, offset, record in sorted(read, key=lambda each: each[1]):
+            if (part := by_key.get(subqueue.key)) is None:
+                queue = self._queues.find(subqueue.key)
                 assert queue is not None, "its message has a lease"
                 flag = GROUP_RETRY if queue.topic.holds_copies else NORMAL
-                part = by_key[lane.key] = Part(flag, gid, queue, offset, offset)
+                part = by_key[subqueue.key] = Part(flag, gid, queue, offset, offset)
             part.records.append(record)
             part.offsets.append(offset)
         parts = list(by_key.values())
@@ -220,9 +223,9 @@ class LiteGroup(Feature):
             responses=[Response(wait.reply, wait.opaque, TYPES[wait.serialize], ok_frame=frame)],
         )
         self._waits.release(wait)
-        for lane, offset, _ in read:
-            self._revive.took(until, gid, lane.key, now, [offset])
-            self.backlog.refresh(lane)
+        for subqueue, offset, _ in read:
+            self._revive.took(until, gid, subqueue.key, now, [offset])
+            self.backlog.refresh(subqueue)
         self._counters.pop_messages += len(read)
         self._counters.gave(len(read), sum(part.size for part in parts), wait.topic, wait.group)
 
@@ -232,7 +235,7 @@ class LiteGroup(Feature):
     # --- subscriptions
 
     async def change(self, change: LiteSubscription) -> None:
-        """Change a client's subscriptions. Seeks come first, so that nothing is delivered from the old position."""
+        """Change a client's subscriptions. Seek first, so that nothing is delivered from the old position."""
         settings, names = self.settings, set(change.liteTopicSet)
         member = self.members.seen(change.clientId)
         if change.action == "COMPLETE_REMOVE":
@@ -267,7 +270,8 @@ class LiteGroup(Feature):
         if count > settings.quota:
             raise Refused(
                 ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED,
-                f"a client may subscribe to {settings.quota} lite topics: unsubscribe, or raise the group's {QUOTA}",
+                f"a client may subscribe to at most {settings.quota} lite topics: unsubscribe from some, or raise "
+                f"the group's {QUOTA}",
             )
 
     def _subscribe(self, member: Member, names: Collection[str]) -> None:
@@ -284,16 +288,16 @@ class LiteGroup(Feature):
 
     def _sync_ready(self, member: Member, names: Collection[str]) -> None:
         for name in sorted(names):
-            for lane in self.backlog.lanes(name):
-                if name in member.names and lane in self.backlog.ready:
-                    member.ready[lane] = None
+            for subqueue in self.backlog.subqueues(name):
+                if name in member.names and subqueue in self.backlog.ready:
+                    member.ready[subqueue] = None
                 else:
-                    member.ready.pop(lane, None)
+                    member.ready.pop(subqueue, None)
 
     # --- seeking
 
     async def scan_all(self) -> None:
-        """Bring the lanes up to the ends of the queues."""
+        """Scan the queues to their ends, so that the subqueues are complete."""
         async with self._lock:
             await self._scan_all()
 
@@ -307,8 +311,9 @@ class LiteGroup(Feature):
         if not names or (option.type == "POLICY" and option not in (EARLIEST, LATEST)):
             return
         parent = [queue for queue in self.backlog.queues() if not queue.topic.holds_copies]
-        for queue in parent if option != LATEST else ():  # the long part, during which pops are still served
-            await self._directory.lanes(queue, self._clock.wall_ms())
+        # the slow part runs outside the lock, so pops are still served
+        for queue in parent if option != LATEST else ():
+            await self._directory.subqueues(queue, self._clock.wall_ms())
         async with self._lock:
             await self._scan_all()
             for name in sorted(names):

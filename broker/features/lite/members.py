@@ -1,7 +1,7 @@
-"""Which clients of a consumer group subscribe to which lite topics.
+"""The lite topic subscriptions of a consumer group's clients.
 
-Subscriptions are in the log, so a new leader goes on delivering at once; RocketMQ's clients repeat theirs only every
-30 s. When a client was last heard of is known to the leader alone.
+Subscriptions are stored in the log so that a new leader can deliver immediately, since RocketMQ's clients resend theirs
+only every 30 s. The time of a client's last request is kept only in the leader's memory.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ import trio
 
 from broker.log.admission import Admission
 from broker.metadata import lite
-from broker.queues.lite import OPS_MAX, Lane
+from broker.queues.lite import OPS_MAX, Subqueue
 
 __all__ = ["LiteMembers", "Member"]
 
 SILENT_MS: Final = 180_000
-"""A client that neither pops nor subscribes for so long loses its subscriptions."""
+"""A client that neither pops nor subscribes for this long loses its subscriptions."""
 
 
 @dataclass(slots=True, eq=False)
@@ -28,10 +28,10 @@ class Member:
     client_id: str
     seen_s: float
     names: set[str] = field(default_factory=set)
-    ready: OrderedDict[Lane, None] = field(default_factory=OrderedDict)
-    """The ready lanes of those lite topics."""
+    ready: OrderedDict[Subqueue, None] = field(default_factory=OrderedDict)
+    """The ready subqueues of the lite topics in `names`."""
     evicted: dict[str, None] = field(default_factory=dict)
-    """Lite topics that another client has taken over, and of which this one has not been told."""
+    """The lite topics that another client has taken over, of which this client has not been notified yet."""
     consumed_ms: int = 0
 
     @property
@@ -40,7 +40,7 @@ class Member:
 
 
 class LiteMembers:
-    """The members of one group, for one leader's term. Methods that write raise as `Admission.put_ops`."""
+    """The members of one group, for one leader term. Methods that write raise the errors of `Admission.put_ops`."""
 
     def __init__(self, gid: int, admission: Admission) -> None:
         self.by_id: dict[str, Member] = {}
@@ -51,7 +51,7 @@ class LiteMembers:
             self._note(self.seen(client_id), name, subscribed=True)
 
     def seen(self, client_id: str) -> Member:
-        """The member that has just sent a request."""
+        """Record a request from a client, and return its member."""
         member = self.by_id.get(client_id)
         if member is None:
             member = self.by_id[client_id] = Member(client_id, 0.0)
@@ -59,15 +59,15 @@ class LiteMembers:
         return member
 
     def of(self, name: str) -> list[Member]:
-        """The subscribers of a lite topic."""
+        """Return the subscribers of a lite topic."""
         return list(self._by_name.get(name, ()))
 
-    def on_ready(self, lane: Lane, ready: bool) -> None:
-        for member in self._by_name.get(lane.name, ()):
+    def on_ready(self, subqueue: Subqueue, ready: bool) -> None:
+        for member in self._by_name.get(subqueue.name, ()):
             if ready:
-                member.ready[lane] = None
+                member.ready[subqueue] = None
             else:
-                member.ready.pop(lane, None)
+                member.ready.pop(subqueue, None)
 
     def change(self, member: Member, names: Collection[str], *, subscribed: bool) -> None:
         changed = sorted({name for name in names if (name in member.names) != subscribed})

@@ -1,6 +1,7 @@
-"""Consumers' requests for lite topics: pop (200070) and subscribe (200071), and their relay (9090).
+"""Consumers' requests for lite topics: pop, subscribe, and relaying to another replica group.
 
-A consumer group's first request binds it to the parent topic, unless an operator has done so (`lite.bind.topic`).
+A consumer group's first request binds it to the parent topic, unless an operator has already done so
+(`lite.bind.topic`).
 """
 
 from __future__ import annotations
@@ -52,7 +53,7 @@ _RELAYED: Final = (RequestCode.POP_LITE_MESSAGE, RequestCode.ACK_MESSAGE, Reques
 
 
 class LiteProcessor(Feature):
-    """Runs a `LiteGroup` for each bound consumer group while this replica leads."""
+    """Runs a `LiteGroup` for each bound consumer group while this replica is the leader."""
 
     def __init__(self, replica: ReplicaContext, revive: PopRevive, peers: Peers) -> None:
         super().__init__(replica)
@@ -79,13 +80,13 @@ class LiteProcessor(Feature):
                 await self._follow_groups()
         except* NotLeading:
             self._tasks = None
-            await trio.sleep_forever()  # the term is over: this task is about to be cancelled
+            await trio.sleep_forever()  # the term has ended, so this task is about to be cancelled
         finally:
             self._tasks, self._started = None, trio.Event()
             self._groups.clear()
             self._revive.lite_listeners.clear()
             self.directory.clear()
-            self._answer_all("the leader changed")
+            self._respond_all("the leader changed")
 
     async def _follow_groups(self) -> None:
         orphans = self._state.settings.feature_level >= LEVEL_6
@@ -127,7 +128,7 @@ class LiteProcessor(Feature):
         return group
 
     async def group(self, name: str) -> LiteGroup:
-        """A consumer group that is bound. Raises `Refused`."""
+        """Return the `LiteGroup` of a bound consumer group. Raises `Refused`."""
         await self._peers.raise_level(LEVEL_6, "lite topics")
         if self._tasks is None:
             await self._started.wait()
@@ -144,22 +145,22 @@ class LiteProcessor(Feature):
 
     @on_accounts_changed
     def accounts_changed(self) -> None:
-        """Held pops are repeated by their clients, and so checked again."""
-        self._answer_all("accounts changed")
+        """End the held pops, so that their clients retry and are authorized again."""
+        self._respond_all("accounts changed")
 
     @on_role_change
     def role_changed(self, event: RoleEvent) -> None:
         if not self._admission.admitting:
-            self._answer_all("the leader changed", leader_ext(event.leader))
+            self._respond_all("the leader changed", leader_ext(event.leader))
 
-    def _answer_all(self, remark: str, ext: Mapping[str, str] | None = None) -> None:
+    def _respond_all(self, remark: str, ext: Mapping[str, str] | None = None) -> None:
         for wait in self.waits.take_all():
             wait.reply.send(self._responses.empty(wait, ResponseCode.POLLING_TIMEOUT, remark, ext))
 
     # --- requests
 
     def parent(self, name: str) -> Topic:
-        """A parent of lite topics. Raises `Refused`."""
+        """Return a parent topic. Raises `Refused` if it does not exist or does not support lite topics."""
         topic = topic_of(self._admission.view, name)
         if reason := no_lite_topics(name, topic):
             raise Refused(ResponseCode.INVALID_PARAMETER, reason)
@@ -172,7 +173,7 @@ class LiteProcessor(Feature):
         except BadName as error:
             raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
         if not 0 < len(client_id) <= CLIENT_ID_MAX:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"clientId has 1 to {CLIENT_ID_MAX} characters")
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"clientId must have 1 to {CLIENT_ID_MAX} characters")
         self.parent(topic)
         await self._peers.raise_level(LEVEL_6, "lite topics")
         info = self._admission.ensure_group(name)
@@ -186,7 +187,7 @@ class LiteProcessor(Feature):
 
     @route(RequestCode.POP_LITE_MESSAGE, pool="client", right=CONSUME)
     async def pop(self, request: Request) -> bytes | None:
-        """Code 200070: the next message of each of some lite topics to which the client subscribes."""
+        """Pop the next message from each of several lite topics that the client subscribes to."""
         header, reply = PopLiteHeader.from_ext(request.ext), request.reply
         check_amount(
             self._config.broker_name,
@@ -227,10 +228,10 @@ class LiteProcessor(Feature):
 
     @route(RequestCode.LITE_SUBSCRIPTION_CTL, pool="relay", right=SUBSCRIBE_LITE)
     async def subscribe(self, request: Request) -> bytes:
-        """Code 200071. Answered when the changes are committed."""
+        """Change clients' lite topic subscriptions, and respond once the changes are committed."""
         changes = LiteSubscriptionRequest.from_json(request.command.body).subscriptionSet
         if not changes:
-            raise Refused(ResponseCode.INVALID_PARAMETER, "the body has no subscription (subscriptionSet)")
+            raise Refused(ResponseCode.INVALID_PARAMETER, "the request body contains no subscription (subscriptionSet)")
         for change in changes:
             _validate(change)
         for change in changes:
@@ -243,14 +244,16 @@ class LiteProcessor(Feature):
 
     @route(RequestCode.RELAY_LITE_REQUEST, pool="relay", needs=Needs.NOTHING, right=ACK)
     async def relay(self, request: Request) -> bytes:
-        """Code 9090, for gRPC's lite simple consumers, which call only the first replica group of their topic."""
+        """Relay a request to another replica group. gRPC's lite simple consumers call only their topic's first one."""
         header = RelayLiteHeader.from_ext(request.ext)
         topic = lite.bound_topic(self._state.groups.get(header.consumer_group))
         if header.relay_code not in _RELAYED or request.ext.get("topic") not in (
             topic or None,
             names.retry_topic(header.consumer_group),
         ):
-            raise Refused(ResponseCode.INVALID_PARAMETER, "only pops and acknowledgements of lite topics are relayed")
+            raise Refused(
+                ResponseCode.INVALID_PARAMETER, "only pops and acknowledgements of lite topics can be relayed"
+            )
         command = structs.replace(request.command, code=header.relay_code)
         return request.relay(await self._queues.owners.request(topic, header.relay_to, command))
 
@@ -266,4 +269,7 @@ def _validate(change: LiteSubscription) -> None:
     if option and (option.value < 0 or (option.type == "POLICY" and option.value > 2)):
         raise Refused(ResponseCode.INVALID_PARAMETER, f"offsetOption {option.type} {option.value} is out of range")
     if option and (option.value or option.type != "POLICY") and ALL_LITE_TOPICS in change.liteTopicSet:
-        raise Refused(ResponseCode.INVALID_PARAMETER, "an offsetOption needs names: reset the consumer group instead")
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER,
+            "this offsetOption requires named lite topics, not the wildcard: reset the consumer group instead",
+        )

@@ -1,10 +1,10 @@
-"""Acknowledgements (200051, 200151) and changes of the invisible time (200053), which include releases.
+"""Acknowledgements and changes of the invisible time, which include releases.
 
-The response to an acknowledgement leaves when its op is committed: a consumer that was told "done" never sees the
-message again. A handle is valid as long as its message is in flight under it, even after its time is up, and
-acknowledging twice is harmless. A handle that was superseded (the message has come back) gets NO_MESSAGE, where
-RocketMQ says OK: its holder must know that the message comes again. A leader that cannot tell one from the other (the
-message was popped under an earlier leader) says NO_MESSAGE too.
+An acknowledgement gets its response only when its op is committed, so an acknowledged message is never redelivered. A
+handle is valid as long as its message is in flight under it, even after its invisible time has expired, and
+acknowledging is idempotent. A handle that was superseded by a redelivery gets NO_MESSAGE, where RocketMQ responds OK,
+because its holder needs to know that the message is delivered again. A leader that cannot distinguish the two cases,
+because the message was popped under an earlier leader, also responds NO_MESSAGE.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ if TYPE_CHECKING:
 __all__ = ["ACKS_MAX", "AckProcessor"]
 
 ACKS_MAX = 4_096
-"""Queues in one batch acknowledgement."""
+"""The maximum number of per-queue entries in one batch acknowledgement."""
 SPAN_MAX = 1 << 20
-"""Offsets that it may span, in all of them together."""
+"""The maximum number of offsets that all entries of a batch may span together."""
 RUN_MAX = 1_024
-"""Single acknowledgements in one op."""
+"""The maximum number of single acknowledgements that are combined into one op."""
 
 
 class AckProcessor(Feature):
-    """Ends, extends or releases leases. Register it for a leader that admits."""
+    """Ends, extends or releases leases. Requires a leader that admits writes."""
 
     def __init__(self, replica: ReplicaContext, revive: PopRevive, waking: PopWaking) -> None:
         super().__init__(replica)
@@ -56,20 +56,20 @@ class AckProcessor(Feature):
 
     @hot_route(RequestCode.ACK_MESSAGE, decoder=decode_ack, needs=Needs.ADMITTING, right=ACK)
     def ack(self, request: TypedRequest[AckHeader], reply: ReplyTo) -> bytes | None:
-        """Code 200051. Raises `Refused`."""
+        """Acknowledge one message. Raises `Refused`."""
         place, done = self._check(request.header)
         self._finish({place: done}, [later(request, reply, success(request))])
         return None
 
     def take(self, reply: ReplyTo, frames: Sequence[bytes], first: int) -> int:
-        """Log the valid acknowledgements from `frames[first]` on as one op, and return their number.
+        """Log a run of valid acknowledgements, starting at `frames[first]`, as one op. Return their number.
 
-        RocketMQ's clients and gRPC send one request per message. The run ends before any frame that `ack` would not
-        simply accept. Raises as `Admission.put_ops` does.
+        RocketMQ's clients and gRPC send one request per message. The run ends before the first frame that `ack` would
+        reject. Raises the same errors as `Admission.put_ops`.
         """
         finished: dict[tuple[int, int], list[int]] = {}
         responses: list[Response] = []
-        with suppress(Exception):  # `ack` meets the same error, and responds to it
+        with suppress(Exception):  # `ack` hits the same error and responds with it
             for frame in frames[first : first + RUN_MAX]:
                 request = decode_ack(frame)
                 place, done = self._check(request.header)
@@ -80,7 +80,7 @@ class AckProcessor(Feature):
         return len(responses)
 
     def _check(self, header: AckHeader) -> tuple[tuple[int, int], list[int]]:
-        """The consumer group id and queue key, and the offset unless it is done already. Raises `Refused`."""
+        """Return the consumer group id and queue key, and the offset unless already acknowledged. Raises `Refused`."""
         handle = Handle.parse(header.extra_info)
         gid, key = self._locate(header, handle)
         done, rejected = self._validate(gid, key, handle.pop_ms, handle.ordered, (header.offset,))
@@ -90,14 +90,16 @@ class AckProcessor(Feature):
 
     @route(RequestCode.BATCH_ACK_MESSAGE, pool="client", needs=Needs.ADMITTING, right=CONSUME_ALL)
     async def batch_ack(self, request: Request) -> bytes | None:
-        """Code 200151. Invalid handles are skipped, as in RocketMQ; the response lists them for trimq's client."""
+        """Acknowledge a batch. Skip invalid handles, as RocketMQ does, and list them in the response for trimq's
+        client.
+        """
         acks = BatchAckRequest.from_json(request.command.body).acks
         if not acks:
-            raise Refused(ResponseCode.NO_MESSAGE, "a batch acknowledgement names messages (acks)")
+            raise Refused(ResponseCode.NO_MESSAGE, "the batch acknowledgement contains no messages (acks)")
         if len(acks) > ACKS_MAX:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"at most {ACKS_MAX} acks in one request")
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"a request may contain at most {ACKS_MAX} acks")
         if sum(len(ack.bits) for ack in acks) * 6 > SPAN_MAX:
-            raise Refused(ResponseCode.INVALID_PARAMETER, f"at most {SPAN_MAX} offsets spanned by one request")
+            raise Refused(ResponseCode.INVALID_PARAMETER, f"a request may span at most {SPAN_MAX} offsets")
         finished: dict[tuple[int, int], list[int]] = {}
         skipped: list[Sequence[int]] = []
         for ack in acks:
@@ -119,12 +121,12 @@ class AckProcessor(Feature):
         RequestCode.CHANGE_MESSAGE_INVISIBLETIME, decoder=decode_change_invisible, needs=Needs.ADMITTING, right=ACK
     )
     def change_invisible(self, request: TypedRequest[ChangeInvisibleHeader], reply: ReplyTo) -> bytes | None:
-        """Code 200053: a new lease from now on, or with `suspend` a release after that time. Raises `Refused`."""
+        """Start a new lease from now, or with `suspend` release the message after that time. Raises `Refused`."""
         header = request.header
         if not 0 <= header.invisible_time <= INVISIBLE_MAX_MS:
             raise Refused(
                 ResponseCode.INVALID_PARAMETER,
-                f"invisibleTime {header.invisible_time} ms: it has to be 0 to {INVISIBLE_MAX_MS}",
+                f"invisibleTime must be 0 to {INVISIBLE_MAX_MS} ms, got {header.invisible_time}",
             )
         handle = Handle.parse(header.extra_info)
         gid, key = self._locate(header, handle)
@@ -148,7 +150,7 @@ class AckProcessor(Feature):
         return None
 
     def _locate(self, header: AckHeader | ChangeInvisibleHeader, handle: Handle) -> tuple[int, int]:
-        """The consumer group id and the queue key of a request for one message. Raises `Refused`."""
+        """Return the consumer group id and queue key of a single-message request. Raises `Refused`."""
         queue = self._queue(header.consumer_group, header.topic, header.queue_id, header.offset, handle.pop_ms)
         low, end = queue.bounds()
         if not low <= header.offset <= end:
@@ -176,14 +178,15 @@ class AckProcessor(Feature):
         info = self._admission.view.group(group)
         if info is None:
             raise Refused(
-                ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {group} does not exist here: it pops first"
+                ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
+                f"consumer group {group} does not exist on this broker: pop before acknowledging",
             )
         return info.gid
 
     def _validate(
         self, gid: int, key: int, pop_ms: int, ordered: bool, offsets: Sequence[int]
     ) -> tuple[list[int], list[int]]:
-        """The offsets that are in flight under this pop time, and those that are neither that nor acknowledged."""
+        """Return the offsets that are in flight under this pop time, and the others that are not acknowledged."""
         view = self._admission.view
         if ordered:
             batch, committed = view.tables.pop.batch(gid, key), view.offset(gid, key) or 0
@@ -202,15 +205,15 @@ class AckProcessor(Feature):
     def _refusal(self, gid: int, key: int, handle: Handle) -> Refused:
         batch = self._admission.view.tables.pop.batch(gid, key)
         if handle.ordered and batch is not None and batch.pop_ms == handle.pop_ms:
-            return Refused(ResponseCode.MESSAGE_ILLEGAL, "offset is illegal: it is not among those that were popped")
+            return Refused(ResponseCode.MESSAGE_ILLEGAL, "offset is illegal: it is not in the popped batch")
         return Refused(
             ResponseCode.NO_MESSAGE,
-            f"the handle of {handle.broker}:{handle.queue}@{handle.offset} is not valid any more: its invisible time is"
-            " over, or it was replaced; an unacknowledged message comes again",
+            f"the handle of {handle.broker}:{handle.queue}@{handle.offset} is no longer valid because its "
+            "invisible time expired or it was replaced; an unacknowledged message will be redelivered",
         )
 
     def _finish(self, finished: dict[tuple[int, int], list[int]], responses: Sequence[Response]) -> None:
-        """Log the acknowledgements. An empty op still makes a repeated one wait until the first is committed."""
+        """Log the acknowledgements. Even an empty op is written, so that a retry waits for the original to commit."""
         rows = [(gid, tid_of(key), queue_of(key), offsets) for (gid, key), offsets in finished.items() if offsets]
         pop = self._admission.view.tables.pop
         ordered = [place for place, offsets in finished.items() if offsets and pop.batch(*place) is not None]

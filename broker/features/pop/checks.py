@@ -22,24 +22,26 @@ ATTEMPT_MAX = 128
 
 
 def check_amount(broker: str, header: PopHeader) -> None:
-    """How many messages, and for how long. Raises `Refused`."""
+    """Validate the message count and the invisible time. Raises `Refused`."""
     count, invisible_ms = header.max_msg_nums, header.invisible_time
     if header.count_max != -1 and not 1 <= header.count_max <= LARGE_COUNT_MAX:
-        raise Refused(ResponseCode.INVALID_PARAMETER, f"countMax {header.count_max}: ask for 1 to {LARGE_COUNT_MAX}")
+        raise Refused(
+            ResponseCode.INVALID_PARAMETER, f"countMax must be 1 to {LARGE_COUNT_MAX}, got {header.count_max}"
+        )
     if not 1 <= count <= COUNT_MAX:
         raise Refused(
             ResponseCode.INVALID_PARAMETER,
-            f"the broker[{broker}] pop message's num is greater than {COUNT_MAX}: ask for 1 to {COUNT_MAX}",
+            f"the broker[{broker}] pop message's num is greater than {COUNT_MAX}: request 1 to {COUNT_MAX}",
         )
     if not 0 < invisible_ms <= INVISIBLE_MAX_MS:
         raise Refused(
             ResponseCode.INVALID_PARAMETER,
-            f"invisibleTime {invisible_ms} ms: it has to be above 0 and at most {INVISIBLE_MAX_MS}",
+            f"invisibleTime must be 1 to {INVISIBLE_MAX_MS} ms, got {invisible_ms}",
         )
 
 
 def check_wait(config: BrokerConfig, admission: Admission, wait: PopWait) -> None:
-    """Raise `Refused` for what can never be popped."""
+    """Raise `Refused` for a pop that can never succeed."""
     if not config.permission & 4:
         raise Refused(ResponseCode.NO_PERMISSION, f"the broker[{config.broker_name}] pop message is forbidden")
     try:
@@ -47,7 +49,7 @@ def check_wait(config: BrokerConfig, admission: Admission, wait: PopWait) -> Non
     except BadName as error:
         raise Refused(ResponseCode.INVALID_PARAMETER, str(error)) from None
     if len(wait.attempt) > ATTEMPT_MAX:
-        raise Refused(ResponseCode.INVALID_PARAMETER, f"attemptId: at most {ATTEMPT_MAX} characters")
+        raise Refused(ResponseCode.INVALID_PARAMETER, f"attemptId may have at most {ATTEMPT_MAX} characters")
     topic = topic_of(admission.view, wait.topic)
     if not topic.perm & 4:
         raise Refused(ResponseCode.NO_PERMISSION, f"the topic[{wait.topic}] pop message is forbidden (perm)")
@@ -61,7 +63,7 @@ def check_wait(config: BrokerConfig, admission: Admission, wait: PopWait) -> Non
 
 
 def topic_of(view: LeaderView, name: str) -> Topic:
-    """Raises `Refused`."""
+    """Return a topic. Raises `Refused` if it does not exist."""
     info = view.topic(name.encode())
     if info is None:
         raise Refused(

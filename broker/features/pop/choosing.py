@@ -1,14 +1,14 @@
-"""Chooses the messages that a pop is given: which queues, in which order, from which offset.
+"""Selects the messages for a pop: from which queues, in which order, and from which offset.
 
-Names, rights and queues are checked before anything is looked for. Messages are chosen by the leader's view, so a
-choice holds until the next step that awaits; nothing here changes what the log knows. What is remembered beside the log
-(whose turn it is, what a filter was seen not to match) may be forgotten at any time.
+Names, rights and queues are validated before selection starts. Messages are selected in the leader's view, so a
+selection is valid until the next `await`. Selecting writes nothing to the log. The state that is kept in memory (the
+round-robin position, the ranges that a filter did not match) may be dropped at any time.
 
-Where a consumer group begins in a queue is decided by its subscription; the group's first pop logs that
-for every queue it looks at. Java's counterpart is PopMessageProcessor.
+A consumer group's subscription decides where it starts in a queue, and the group's first pop logs that offset for every
+queue that it examines. RocketMQ's counterpart is PopMessageProcessor.
 
-In a topic of the type PRIORITY a pop looks from the last queue down, and at retries after all of them. It takes nothing
-below a queue that has more to give, also when that has to come from the disk.
+In a PRIORITY topic, a pop reads from the last queue down, and reads retries after all of them. It takes nothing from a
+lower queue while a higher one has more messages, even if those must be read from disk.
 """
 
 from __future__ import annotations
@@ -44,20 +44,22 @@ log = logging.getLogger(__name__)
 
 
 OUT_MAX = 10_000
-"""Messages of one queue that one consumer group may have out (RocketMQ's popInflightMessageThreshold): a queue gives no
-more until some are acknowledged, or come back. It bounds the memory that they take."""
+"""The limit on one consumer group's in-flight messages in one queue (RocketMQ's popInflightMessageThreshold).
+
+It bounds their memory use. At the limit, the queue delivers nothing until some are acknowledged or their leases expire.
+"""
 TURNS_MAX = 65_536
-"""(Consumer group, topic) pairs whose turn is remembered; the least recently used goes."""
+"""The size of the LRU cache of round-robin positions, by consumer group and topic."""
 RETRY_FIRST_EVERY = 5
-"""Every so many pops of a pair look at the retry topic first; the others last."""
+"""One in this many pops of a group and topic reads the retry topic first. The others read it last."""
 SKIPPED_MAX = 65_536
-"""Queues, per consumer group and filter, of which it is remembered what the filter does not match."""
+"""The maximum number of cached non-matching ranges, one per consumer group, queue and filter."""
 SKIPPED_LOGGED = 1_000
-"""What a filter skips is worth an op when it is so much."""
+"""The number of messages that a filter must skip before the new position is worth logging."""
 
 
 class NotInMemory(Exception):
-    """Where a consumer group starts in this queue is known only after `Queue.is_young`."""
+    """Raised when a consumer group's start offset in a queue cannot be determined without awaiting `Queue.is_young`."""
 
     def __init__(self, queue: Queue) -> None:
         super().__init__(queue.key)
@@ -66,7 +68,7 @@ class NotInMemory(Exception):
 
 @dataclass(slots=True)
 class Part:
-    """What one queue gives to an answer."""
+    """One queue's contribution to a response."""
 
     flag: int
     gid: int
@@ -76,14 +78,14 @@ class Part:
     records: list[bytes] = field(default_factory=list)
     offsets: list[int] = field(default_factory=list)
     batch: OrderedBatch | None = None
-    """Ordered: what was out of the queue before."""
+    """For an ordered pop, the queue's previous in-flight batch."""
     refusal: Refused | None = None
     expired: bool = False
-    """Messages were passed over for their time to live."""
+    """Whether messages were skipped because their time to live had expired."""
     expanded: int = 0
-    """Bytes of its records, decompressed; measured only for a pop with `expanded_max`."""
+    """The decompressed size of the records. Measured only for a pop with `expanded_max`."""
     incomplete: bool = False
-    """Its next message did not fit into `expanded_max`."""
+    """Whether the queue's next message did not fit into `expanded_max`."""
 
     @property
     def key(self) -> int:
@@ -96,19 +98,19 @@ class Part:
 
 @dataclass(slots=True)
 class Gathered:
-    """What there is for one pop."""
+    """The result of selecting messages for one pop."""
 
     parts: list[Part]
     rest: int
-    """Messages that could be had and were not."""
+    """The number of messages that are available but were not selected."""
     disk: Part | None
-    """A queue whose messages have to be read from the disk, when nothing else was found."""
+    """A queue whose messages must be read from disk, if nothing else was found."""
     unacknowledged: int = 0
-    """A queue gave nothing because the group has so many of its messages out."""
+    """The in-flight count of a queue that was skipped for reaching `OUT_MAX`, or 0."""
     more: bool = False
-    """The filter dropped everything that one read may examine: read on soon."""
+    """Whether the filter dropped everything that one read may examine, so that reading should continue soon."""
     refusal: Refused | None = None
-    """An extension holds up one of the queues."""
+    """The error of an extension that blocks one of the queues."""
 
     @property
     def count(self) -> int:
@@ -116,23 +118,23 @@ class Gathered:
 
 
 class PopSelector(Feature):
-    """Chooses for all pops of one replica."""
+    """Selects messages for all pops of one replica."""
 
     def __init__(self, replica: ReplicaContext, revive: PopRevive, full: set[tuple[int, int]]) -> None:
         super().__init__(replica)
         self.reading: set[tuple[int, int]] = set()  # membership only
-        """(gid, queue key) of queues that are read from disk right now: no other pop takes from them meanwhile."""
+        """The (gid, queue key) pairs that are being read from disk. No other pop takes from them in the meantime."""
         self._revive = revive
         self._full = full
-        """(gid, queue key) of queues that reached the limit, and have not come down to half of it since."""
+        """The (gid, queue key) pairs that reached `OUT_MAX` and have not dropped to half of it since."""
         self._skipped: dict[tuple[int, int, str], tuple[int, int]] = {}
-        """What a filter was seen not to match: from where, to where. Not logged: at worst it is looked at again."""
+        """The offset ranges that a filter did not match. They are not logged, so at worst they are scanned again."""
         self._turns: dict[tuple[str, str], int] = {}
 
     def queues(self, wait: PopWait) -> Iterator[tuple[int, Queue]]:
-        """(retry flag, queue) in the order to look: beginning elsewhere each time, so that none starves.
+        """Yield (retry flag, queue) in read order, starting at a different queue each time so that none starves.
 
-        Raises `QueueElsewhere` if the pop names a queue that has moved.
+        Raises `QueueElsewhere` if the pop requests a queue that has moved.
         """
         topic = topic_of(self._admission.view, wait.topic)
         turn = self._turns[wait.pair] = self._turns.pop(wait.pair, -1) + 1
@@ -142,7 +144,8 @@ class PopSelector(Feature):
         again = [(RETRY, queue) for queue in self._queues.served(retry)] if retry and not wait.forwarded else []
         factor = 0 if wait.ordered else topic.priority_percent(self._admission.ensure_group(wait.group))
         wait.by_priority = turn * factor % 100 < factor
-        turn = (turn * (100 - factor)) // 100  # counts the others, or they might always begin at the same queues
+        # count only non-priority pops, or they might always start at the same queues
+        turn = (turn * (100 - factor)) // 100
         retries_first = turn % RETRY_FIRST_EVERY == 0 and not wait.by_priority
         if retries_first:
             yield from again
@@ -159,12 +162,12 @@ class PopSelector(Feature):
             yield from again
 
     def start(self, wait: PopWait, gid: int, queue: Queue) -> int:
-        """Where the next pop of this queue begins. Raises `NotInMemory`."""
+        """Return the offset at which the next pop of this queue starts. Raises `NotInMemory`."""
         view = self._admission.view
         first, end = queue.bounds()
         committed = view.offset(gid, queue.key)
         out = view.tables.pop.queue(gid, queue.key)
-        if out is not None:  # for an ordered pop too: leased messages come again through the retry topic
+        if out is not None:  # also for an ordered pop, since leased messages are redelivered through the retry topic
             return max(first, out.next, committed or 0)
         if committed is not None:
             return max(first, committed)
@@ -177,7 +180,7 @@ class PopSelector(Feature):
         return first if young else end if start is None else min(max(first, start), end)
 
     def gather(self, wait: PopWait) -> Gathered:
-        """What there is for this pop now. Changes nothing. Raises `NotInMemory`."""
+        """Select the messages that are currently available to a pop, without leasing them. Raises `NotInMemory`."""
         gid = wait.gid = self._admission.ensure_group(wait.group).gid
         got = Gathered([], 0, None)
         capacity = self._config.hot_bytes
@@ -217,7 +220,7 @@ class PopSelector(Feature):
         return min(count, max(OUT_MAX - len(in_flight or ()), COUNT_MAX))
 
     def _out(self, gid: int, key: int) -> int:
-        """How many messages of a queue a consumer group has out. The operator hears of it when the limit is reached."""
+        """Return a consumer group's in-flight count in a queue, and log a warning when it reaches the limit."""
         view = self._admission.view
         queue = view.tables.pop.queue(gid, key)
         count = len(queue) if queue is not None else 0
@@ -226,7 +229,7 @@ class PopSelector(Feature):
             self._full.add(place)
             group, topic = view.tables.groups.by_id.get(gid), view.tables.topics.by_id.get(tid_of(key))
             log.warning(
-                "a queue gives nothing more to a consumer group, too many of its messages are not acknowledged",
+                "pausing delivery from a queue because the consumer group has too many unacknowledged messages",
                 extra={
                     "group": group.name if group is not None else gid,
                     "topic": topic.name if topic is not None else tid_of(key),
@@ -239,7 +242,7 @@ class PopSelector(Feature):
         return count
 
     def part(self, wait: PopWait, flag: int, gid: int, queue: Queue) -> Part | None:
-        """A queue to look at; None when its messages may not be given out now. Raises `NotInMemory`."""
+        """Return an empty part for a queue, or None if an ordered batch blocks it. Raises `NotInMemory`."""
         pop, key = self._admission.view.tables.pop, queue.key
         batch = pop.batch(gid, key)
         if batch is not None and self._revive.is_blocked(gid, key):
@@ -250,7 +253,7 @@ class PopSelector(Feature):
         return Part(flag, gid, queue, start, start, batch=batch if wait.ordered else None)
 
     def _read(self, wait: PopWait, part: Part, count: int, size: int, used: int) -> bool:
-        """Fill a part from memory; False if its messages have to be fetched."""
+        """Fill a part from memory. Return False if its messages must be fetched."""
         wanted = wanted_of(wait, part)
         at = part.start
         skipped = self._skipped.get((part.gid, part.key, wanted.expression))
@@ -268,7 +271,7 @@ class PopSelector(Feature):
         return found is not None
 
     def fill(self, wait: PopWait, part: Part, found: Found, used: int = 0) -> None:
-        """Give a part what was found for it. `used`: the decompressed bytes of the parts before it."""
+        """Add the found records to a part. `used` is the decompressed size of the preceding parts."""
         part.next = found.next_offset
         for raw in found.parts:
             for head in iter_records(raw):
@@ -284,10 +287,10 @@ class PopSelector(Feature):
                 part.offsets.append(head.queue_offset)
 
     def worth_logging(self, wait: PopWait, part: Part) -> bool:
-        """Whether to log, for a queue that gave nothing, where this group begins in it or what it skipped.
+        """Return whether to log the group's position in a queue that yielded no messages.
 
-        The first pop of a group logs its start in every queue, empty ones too: so the next pop does not skip what is
-        sent meanwhile. What a filter skips is logged now and then.
+        A group's first pop logs its start in every queue, even an empty one, so that the next pop does not skip
+        messages sent in between. Ranges that a filter skips are logged only once they are large.
         """
         if part.expired or self._admission.view.offset(part.gid, part.key) is None:
             return True
@@ -300,17 +303,17 @@ class PopSelector(Feature):
         return part.next - part.start >= SKIPPED_LOGGED
 
     def taken(self, wait: PopWait, part: Part) -> None:
-        """The log knows where this queue goes on: what was skipped before it is no news."""
+        """Drop the cached non-matching range of a queue whose new position has been logged."""
         self._skipped.pop((part.gid, part.key, wait.filter.expression), None)
 
     def forget(self) -> None:
-        """This replica leads no more."""
+        """Clear the cached state after this replica has lost leadership."""
         self._skipped.clear()
         self._full.clear()
 
 
 def expanded_size(raw: bytes, max_bytes: int) -> int:
-    """The size of a record with its body decompressed; more than `max_bytes` if it is larger, or undecodable."""
+    """Return a record's size with its body decompressed, or more than `max_bytes` if it is larger or undecodable."""
     if len(raw) > max_bytes:
         return len(raw)
     try:
@@ -323,5 +326,5 @@ def expanded_size(raw: bytes, max_bytes: int) -> int:
 
 
 def wanted_of(wait: PopWait, part: Part) -> Selection:
-    """What is looked for in a queue: a message that comes again was selected before."""
+    """Return the filter for a queue. Retries are not filtered, because they have matched before."""
     return wait.filter if part.flag == NORMAL else ALL

@@ -1,8 +1,8 @@
-"""The in-flight messages of a logical queue move with it, so receipt handles stay valid and an ordered batch keeps
-blocking its queue.
+"""Moves a logical queue's in-flight messages together with the queue.
 
-The new owner rebuilds them with the ordinary pop ops, in the entry in which the queue arrives. The groups' log times
-may differ by any amount, so a lease travels with the time that it has left.
+Receipt handles therefore stay valid, and an ordered batch keeps blocking its queue. The new owner rebuilds the state
+with the ordinary pop ops, in the entry in which the queue arrives. The replica groups' log times may differ by any
+amount, so a lease is transferred as its remaining time.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from trimq.wire.body.base import Body
 __all__ = ["MovedInFlight", "export_in_flight", "forget_in_flight", "import_in_flight"]
 
 ATTEMPTS_MAX: Final = 256
-"""Failed attempts of an ordered message that move with it. Each takes an op."""
+"""The maximum number of an ordered message's failed attempts that are transferred. Each needs one op."""
 _OP_BYTES: Final = 56
 _OFFSET_BYTES: Final = 9
 
@@ -30,7 +30,7 @@ _Offsets = Annotated[list[_Number], msgspec.Meta(min_length=1)]
 
 
 class _MovedBatch(Body, frozen=True, kw_only=True):
-    """An `OrderedBatch`."""
+    """An `OrderedBatch` in transfer."""
 
     popMs: _Number
     leftMs: _Duration
@@ -40,7 +40,7 @@ class _MovedBatch(Body, frozen=True, kw_only=True):
     hidden: dict[_Number, _Duration]
     released: list[_Number]
     failures: Annotated[int, msgspec.Meta(ge=0, le=ATTEMPTS_MAX)]
-    """Of its first unfinished message."""
+    """The number of failed attempts of the batch's first unfinished message."""
 
 
 class MovedInFlight(Body, frozen=True, kw_only=True):
@@ -48,12 +48,12 @@ class MovedInFlight(Body, frozen=True, kw_only=True):
 
     next: _Number
     leases: list[tuple[_Number, _Duration, _Offsets]]
-    """Pop time, invisible time left, and offsets."""
+    """Each lease's pop time, remaining invisible time and offsets."""
     batch: _MovedBatch | None
 
     @property
     def op_bytes(self) -> int:
-        """An upper bound for the ops that rebuild it."""
+        """An upper bound on the size of the ops that rebuild this state."""
         size = sum(_OP_BYTES + _OFFSET_BYTES * len(offsets) for _, _, offsets in self.leases)
         if (batch := self.batch) is not None:
             size += (2 + batch.failures + len(batch.hidden)) * _OP_BYTES + len(batch.attempt.encode())
@@ -62,7 +62,7 @@ class MovedInFlight(Body, frozen=True, kw_only=True):
 
 
 def export_in_flight(pop: PopView, gid: int, key: int, now_ms: int) -> MovedInFlight | None:
-    """None if nothing is in flight."""
+    """Export a consumer group's in-flight messages in a queue, or return None if there are none."""
     queue, batch = pop.queue(gid, key), pop.batch(gid, key)
     if queue is None and batch is None:
         return None
@@ -87,16 +87,19 @@ def _export_batch(batch: OrderedBatch, now_ms: int) -> _MovedBatch:
 
 
 def forget_in_flight(pop: PopView, gid: int, key: int) -> list[Op]:
-    """The ops that end what is in flight here. They may raise the offset."""
+    """Return the ops that end the local leases of a queue. They may advance the committed offset."""
     queue, batch = pop.queue(gid, key), pop.batch(gid, key)
     offsets = sorted({*(queue.offsets() if queue is not None else ()), *(batch.offsets if batch is not None else ())})
     return [PopDone([(gid, tid_of(key), queue_of(key), offsets)])] if offsets else []
 
 
 def import_in_flight(moved: MovedInFlight, gid: int, key: int, now_ms: int) -> list[Op]:
-    """The ops that rebuild it where nothing is in flight, after the op that sets the offset."""
+    """Return the ops that rebuild the in-flight messages in a queue that has none.
+
+    They must follow the op that sets the offset.
+    """
     place = gid, tid_of(key), queue_of(key)
-    # Offsets never go back with these ops, so the lease with the lowest offset has to come first.
+    # These ops never move an offset backwards, so the lease with the lowest offset must come first.
     leases = sorted((sorted(offsets), pop_ms, now_ms + left_ms) for pop_ms, left_ms, offsets in moved.leases)
     ops: list[Op] = [PopTake(*place, moved.next, pop_ms, until_ms, offsets) for offsets, pop_ms, until_ms in leases]
     batch = moved.batch
@@ -104,7 +107,7 @@ def import_in_flight(moved: MovedInFlight, gid: int, key: int, now_ms: int) -> l
     if batch is None or head is None:
         return ops
     following, until_ms = batch.offsets[-1] + 1, now_ms + batch.leftMs
-    # Each batch that replaces another counts one failure of its first message.
+    # Each batch that replaces another counts as one failure of its first message.
     ops += [OrderTake(*place, head + 1, batch.popMs, until_ms, "", [head])] * batch.failures
     ops.append(OrderTake(*place, following, batch.popMs, until_ms, batch.attempt, batch.offsets))
     if batch.done:

@@ -1,4 +1,4 @@
-"""Read-only pop requests: peek (200052) and the number of held pops (200055)."""
+"""Read-only pop requests: peek, and the number of held pops."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ __all__ = ["PopQuestions"]
 
 
 class PopQuestions(Feature):
-    """Serves one replica."""
+    """Serves the read-only pop requests of one replica."""
 
     def __init__(self, replica: ReplicaContext, choosing: PopSelector, waits: PopWaits) -> None:
         super().__init__(replica)
@@ -32,7 +32,7 @@ class PopQuestions(Feature):
 
     @route(RequestCode.PEEK_MESSAGE, pool="query", right=CONSUME)
     async def peek(self, request: Request) -> bytes:
-        """Code 200052: what a pop would give now; nothing becomes invisible."""
+        """Return the messages that a pop would get now, without making them invisible."""
         header = PeekHeader.from_ext(request.ext)
         wait = PopWait(
             reply=request.reply,
@@ -67,7 +67,7 @@ class PopQuestions(Feature):
 
     @route(RequestCode.POLLING_INFO, pool="query", right=see_progress("consumerGroup"))
     async def polling_info(self, request: Request) -> bytes:
-        """Code 200055: how many pops are held for this queue (-1: for any)."""
+        """Return the number of pops that are held for a queue. Queue -1 counts the pops for any queue."""
         header = PollingInfoHeader.from_ext(request.ext)
         topic_of(self._admission.view, header.topic)
         held = self._waits.waiting((header.consumer_group, header.topic))

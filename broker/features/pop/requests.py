@@ -1,10 +1,10 @@
-"""Pop (200050) and notification (200054).
+"""Pop and notification requests.
 
-A pop gives a consumer the next messages of a topic, from all its queues and from the topic's retry topic, and makes
-them invisible for a while. In one step, with nothing awaited, the leader's view chooses the messages (`choosing.py`)
-and what was taken goes into the log (op 32, ordered: 35); the answer leaves when that is committed. So no two consumers
-get the same message while the first one holds it, and a handle is worth the same under the next leader
-(docs/decisions/0004). A pop that finds nothing is held (`waits.py`) until there is news.
+A pop gives a consumer the next messages from all of a topic's queues and from its retry topic, and makes them invisible
+for a time. The messages are selected in the leader's view (`choosing.py`) and leased in the log (op 32, or 35 if
+ordered) in one step, without an `await`. The response is sent when the lease is committed. No two consumers therefore
+hold the same message at once, and a handle stays valid under the next leader (docs/decisions/0004). A pop that finds
+nothing is held (`waits.py`) until messages become available.
 """
 
 from __future__ import annotations
@@ -60,11 +60,11 @@ _Header = TypeVar("_Header", PopHeader, NotificationHeader)
 
 HOLD_MAX_S = 30.0
 FORWARDED_HOLD_MAX_S = 10.0
-"""Another replica passed the pop on: it waits 15 s for the answer, then it calls the outcome unknown."""
+"""The limit for a forwarded pop. The forwarding replica waits 15 s before it reports the outcome as unknown."""
 
 
 class PopProcessor(Feature):
-    """Serves pops of one replica, and owns those that are held. Register it for a leader that admits."""
+    """Serves the pops of one replica, including held ones. Requires a leader that admits writes."""
 
     def __init__(self, replica: ReplicaContext, revive: PopRevive, disk: WorkerPool, remote: WorkerPool) -> None:
         super().__init__(replica)
@@ -82,7 +82,7 @@ class PopProcessor(Feature):
 
     @hot_route(RequestCode.POP_MESSAGE, decoder=decode_pop, needs=Needs.ADMITTING, right=CONSUME)
     def pop(self, request: TypedRequest[PopHeader], reply: ReplyTo) -> bytes | None:
-        """Code 200050: answer, read from disk, or hold. Raises `Refused`."""
+        """Serve a pop from memory or from disk, or hold it. Raises `Refused`."""
         header = request.header
         check_amount(self._config.broker_name, header)
         self._check_owner(header)
@@ -104,7 +104,7 @@ class PopProcessor(Feature):
         return None
 
     def _check_owner(self, header: PopHeader | NotificationHeader) -> None:
-        """Raise `QueueElsewhere` for a request that names a queue of another replica group."""
+        """Raise `QueueElsewhere` if the request is for a queue of another replica group."""
         topic = self._admission.view.topic(header.topic.encode()) if header.queue_id >= 0 else None
         if topic is not None and header.queue_id < topic.read_count:
             try:
@@ -114,7 +114,7 @@ class PopProcessor(Feature):
                 raise
 
     def _filter(self, header: PopHeader | NotificationHeader) -> Selection | None:
-        """What the consumer wants; None when that has to be compiled first. Raises `Refused`."""
+        """Return the consumer's filter, or None if it must be compiled first. Raises `Refused`."""
         if not header.exp:
             return ALL
         check_type(self._config, header.exp_type)
@@ -126,7 +126,7 @@ class PopProcessor(Feature):
     def _compile_first(
         self, request: TypedRequest[_Header], reply: ReplyTo, serve: Callable[[TypedRequest[_Header], ReplyTo], object]
     ) -> None:
-        """For a new SQL92 condition: compile it in a turn of its own, then `serve` the request."""
+        """Compile a new SQL92 filter in a worker, then `serve` the request."""
         header = request.header
 
         def refuse(why: Refused) -> None:
@@ -141,14 +141,14 @@ class PopProcessor(Feature):
             except Refused as refusal:
                 refuse(refusal)
             except (NotLeading, Overloaded, QueueElsewhere):
-                refuse(Refused(ResponseCode.SYSTEM_BUSY, "the leader is busy, or has changed: try again"))
+                refuse(Refused(ResponseCode.SYSTEM_BUSY, "the leader is busy or has changed: try again"))
 
         if not self._disk.offer(work, len(header.exp)):
             refuse(Refused(ResponseCode.SYSTEM_BUSY, self._disk.full))
 
     @hot_route(RequestCode.NOTIFICATION, decoder=decode_notification, needs=Needs.ADMITTING, right=CONSUME)
     def notification(self, request: TypedRequest[NotificationHeader], reply: ReplyTo) -> bytes | None:
-        """Code 200054: answered as soon as a pop with this filter would find something, or has a backlog to search."""
+        """Respond as soon as a pop with this filter would find a message, or would have a backlog to search."""
         self._check_owner(request.header)
         wanted = self._filter(request.header)
         if wanted is None:
@@ -188,8 +188,8 @@ class PopProcessor(Feature):
     # --- serving
 
     def _attempt(self, wait: PopWait, *, may_hold: bool) -> bool:
-        """Answer if there is something; else hold, or say that there is nothing. True when it needs no more care."""
-        if wait.reply.closed:  # nothing reports the death of a replica that forwarded the pop
+        """Respond with messages, or else hold the pop or send an empty response. Return False if it is now held."""
+        if wait.reply.closed:  # no close event is raised if a replica that forwarded the pop crashes
             self.waits.release(wait)
             return True
         try:
@@ -222,16 +222,16 @@ class PopProcessor(Feature):
             self._respond(wait, ResponseCode.POLLING_TIMEOUT, "the leader changed", leader_ext(error.hint))
             return True
         except Overloaded:
-            self._respond(wait, ResponseCode.SYSTEM_BUSY, "[OVERLOAD]system busy, try again a little later")
+            self._respond(wait, ResponseCode.SYSTEM_BUSY, "[OVERLOAD]system busy, try again later")
             return True
-        except Exception as error:  # this runs in the task that wakes held pops, too
+        except Exception as error:  # this also runs in the task that wakes held pops
             log.exception("request failed", extra={"topic": wait.topic, "peer": wait.reply.peer})
             self._respond(wait, ResponseCode.SYSTEM_ERROR, f"{type(error).__name__}: {error}")
             return True
         return self._nothing(wait, may_hold=may_hold)
 
     def _adopt_retries(self, wait: PopWait) -> None:
-        """Have redriven letters and push retries moved to the retry topics that pops read, unless they are pulled."""
+        """Move redriven dead letters and push retries to the pop retry topics, unless a member pulls them."""
         view = self._admission.view
         group, topic = view.group(wait.group), view.topic(retry_topic(wait.group).encode())
         if group is None or topic is None or topic.name == wait.topic or wait.forwarded:
@@ -256,7 +256,7 @@ class PopProcessor(Feature):
 
     def _nothing(self, wait: PopWait, *, may_hold: bool) -> bool:
         if wait.active:
-            return False  # it is held and stays held
+            return False  # already held
         if may_hold and trio.current_time() < wait.deadline:
             if self.waits.add(wait):
                 self._counters.pops_held += 1
@@ -267,13 +267,14 @@ class PopProcessor(Feature):
         remark = "NO_MESSAGE_IN_QUEUE"
         if wait.unacknowledged:
             remark = (
-                f"{wait.unacknowledged} messages of a queue are out: acknowledge them, or wait until they come back"
+                f"a queue has {wait.unacknowledged} messages in flight: acknowledge them, or wait until their "
+                "invisible time expires"
             )
         self._respond(wait, ResponseCode.POLLING_TIMEOUT, remark)
         return True
 
     def _take(self, wait: PopWait, got: Gathered) -> None:
-        """Log what is taken; the answer, if it has messages, leaves when that is committed. Raises as the admission."""
+        """Log the leases. Any messages are sent once those are committed. Raises the errors of `Admission.put_ops`."""
         now = self._admission.log_time()
         until = now + wait.invisible_ms
         ops: list[Op] = [self._op(wait, part, now, until) for part in got.parts]
@@ -302,14 +303,14 @@ class PopProcessor(Feature):
         return PopTake(part.gid, tid, queue, part.next, now, until, part.offsets)
 
     def _look_up_first(self, wait: PopWait, queue: Queue, *, may_hold: bool) -> bool:
-        """A group's first pop of an old queue: find out where the queue's first message lies, then go on."""
+        """Look up the position of an old queue's first message for a group's first pop, then retry the pop."""
         self.waits.release(wait)
 
         async def work() -> None:
             try:
                 await queue.is_young(wait.group)
             except (OSError, StoreError) as error:
-                self._respond(wait, ResponseCode.SYSTEM_ERROR, f"the queue's index cannot be read: {error}")
+                self._respond(wait, ResponseCode.SYSTEM_ERROR, f"cannot read the queue's index: {error}")
             except Refused as refusal:
                 self._respond(wait, refusal.code, refusal.remark)
             else:
@@ -319,7 +320,7 @@ class PopProcessor(Feature):
         return True
 
     def _fetch(self, wait: PopWait, part: Part) -> bool:
-        """Fetch from one queue in a worker, then take from it. Nobody else takes from it meanwhile."""
+        """Fetch from one queue in a worker, then lease the result. Other pops skip the queue in the meantime."""
         place = (part.gid, part.key)
         self.waits.release(wait)
 
@@ -329,7 +330,7 @@ class PopProcessor(Feature):
             try:
                 found = await part.queue.fetch(wait, wanted, part.start, count, size, counted=False)
             except (OSError, StoreError) as error:
-                self._respond(wait, ResponseCode.SYSTEM_ERROR, f"the message cannot be read: {error}")
+                self._respond(wait, ResponseCode.SYSTEM_ERROR, f"cannot read the message: {error}")
                 return
             except Refused as refusal:
                 self._respond(wait, refusal.code, refusal.remark)
@@ -356,27 +357,27 @@ class PopProcessor(Feature):
             if fresh is not None and fresh.start == part.start and found.next_offset > part.start:
                 self.choosing.fill(wait, fresh, found)
                 got = Gathered([fresh], fresh.queue.count_from(fresh.next), None)
-                self._take(wait, got)  # also without a message: else the next read would begin at the same place
+                self._take(wait, got)  # even without messages, or the next read would start at the same offset
                 if got.count:
                     return
         except (Refused, NotLeading, Overloaded, NotInMemory):
-            pass  # the next attempt says why
+            pass  # the next attempt reports the error
         self._attempt(wait, may_hold=True)
 
     def _respond(self, wait: PopWait, code: int, remark: str, ext: Mapping[str, str] | None = None) -> None:
-        """An answer without messages."""
+        """Send a response without messages."""
         self.waits.release(wait)
         wait.reply.send(self._responses.empty(wait, code, remark, ext))
 
     @on_accounts_changed
     def accounts_changed(self) -> None:
-        """Whoever waits asks again, and is checked again."""
+        """End the held pops, so that their clients retry and are authorized again."""
         for wait in self.waits.take_all():
             self._respond(wait, ResponseCode.POLLING_TIMEOUT, "accounts changed", {})
 
     @on_role_change
     def role_changed(self, event: RoleEvent) -> None:
-        """Nobody is held by a replica that does not lead: the client asks again and finds the leader."""
+        """End the held pops when this replica loses leadership, so that their clients retry at the new leader."""
         if self._admission.admitting:
             return
         self.choosing.forget()
@@ -385,5 +386,5 @@ class PopProcessor(Feature):
 
 
 def _numbers(text: str) -> frozenset[int] | None:
-    """The queues in a header field such as `,1,3,`; None if it is absent."""
+    """Parse the queue numbers in a header field such as `,1,3,`. Return None if the field is absent."""
     return frozenset(int(each) for each in text.split(",") if each.isdecimal()) if text else None

@@ -1,7 +1,7 @@
 """Encodes the responses to pops and notifications.
 
-A message that comes again lies in the consumer group's retry topic, but is given under the topic that it was sent to:
-its record is encoded again, with a handle that says where it lies.
+A retry is stored in the consumer group's retry topic, but delivered under its original topic. Its record is re-encoded
+with a handle that identifies where it is stored.
 """
 
 from __future__ import annotations
@@ -38,16 +38,16 @@ TYPES = tuple(SerializeType)
 
 
 class PopResponses:
-    """Makes the answers of one replica."""
+    """Builds the pop responses of one replica."""
 
     def __init__(self, broker: str, clock: Clock) -> None:
         self._broker = broker
         self._clock = clock
 
     def found(self, wait: PopWait, parts: Sequence[Part], rest: int, now: int, counts: str = "") -> bytes:
-        """The answer to a pop that found something, to be sent when what it takes is committed.
+        """Return the response to a pop that found messages, to be sent when their leases are committed.
 
-        `counts`: the failed attempts of messages that are retried in place, if the pop is not ordered.
+        For an unordered pop, `counts` lists the failed attempts of messages that are retried in place.
         """
         revive = ORDER_REVIVE_QUEUE if wait.ordered else 0
         ext = PopResponse(
@@ -69,10 +69,11 @@ class PopResponses:
         return b"".join((head, *body))
 
     def _restored(self, wait: PopWait, part: Part, now: int) -> list[bytes]:
-        """Records of a retry topic under their original topic. The handle goes along, else nobody knew where they lie.
+        """Re-encode a retry topic's records under their original topic, each with a handle that locates it.
 
-        Where one has no room for its handle, all keep the retry topic's name: from that, consumers build the handles
-        themselves. Not that one alone: clients before 5.1 count the retry topic's messages by their name.
+        If any record has no space for its handle, all keep the retry topic's name, from which consumers build the
+        handles themselves. This must apply to all of them, because clients before 5.1 count the retry topic's messages
+        by that name.
         """
         records: list[Record] = [unpack_record(raw) for raw in part.records]
         plain = [properties.without(record.properties, POP_CK.encode()) for record in records]
@@ -108,7 +109,7 @@ class PopResponses:
         )
 
     def empty(self, wait: PopWait, code: int, remark: str, ext: Mapping[str, str] | None = None) -> bytes:
-        """An answer without messages. A question is told in the header, with SUCCESS, that there is nothing."""
+        """Return a response without messages. For a notification, that is SUCCESS with `hasMsg` false."""
         fields: dict[str, str] = dict(ext or {})
         if wait.query_only:
             full = code == ResponseCode.POLLING_FULL
@@ -124,7 +125,7 @@ class PopResponses:
 
     @staticmethod
     def something(wait: PopWait) -> bytes:
-        """To a question: a pop would find something."""
+        """Return the response to a notification when a pop would find messages."""
         ext = NotificationResponse(has_msg=True).to_ext()
         return encode_response(wait.opaque, TYPES[wait.serialize], ResponseCode.SUCCESS, ext, "")
 

@@ -1,18 +1,18 @@
-"""Revival: a popped message whose lease has ended comes back as a copy in its retry topic, or becomes a dead letter.
+"""Revival: a popped message whose lease has expired is copied to its retry topic, or becomes a dead letter.
 
-`broker.queues.delivery` decides which. The copy and the end of the original (op 33) are one entry, so a message is
-never in both places and never in none, whoever leads next. Only the ready leader revives. It keeps a heap with one
-timer per pop; stale timers (everything was acknowledged) drop out when they are due, or all at once when there are too
-many.
+`broker.queues.delivery` decides which. The copy and the end of the original's lease (op 33) are one entry, so a message
+is always in exactly one place, even across a failover. Only the ready leader revives. It keeps a heap with one timer
+per pop. Stale timers, whose messages were all acknowledged, are dropped when they are due, or all at once when there
+are too many.
 
-An ordered batch has a timer too. Its messages are not copied: the queue delivers them again, unless the first
+An ordered batch has a timer too. Its messages are not copied but redelivered from their queue, unless the first
 unfinished one has had its last attempt and becomes a dead letter.
 
-A message of a lite topic is not copied either: it waits again at the head of its lane (`broker.queues.lite`).
+A message of a lite topic is not copied either. It waits again at the head of its subqueue (`broker.queues.lite`).
 
-A lease ends in log time, which never goes back, but the timers run on the monotonic clock. So a leader whose wall clock
-was fast, or is set back, keeps nothing invisible for longer than requested: log time stands still until the wall clock
-has caught up, and waiting for that would take as long as the error.
+Leases expire in log time, which never goes backwards, but the timers run on the monotonic clock. If a leader's wall
+clock was fast or is set back, log time stands still until the wall clock catches up, and timers in log time would keep
+messages invisible for longer than requested.
 """
 
 from __future__ import annotations
@@ -52,26 +52,26 @@ __all__ = ["ORDERED", "PopRevive"]
 log = logging.getLogger(__name__)
 
 BATCH_MAX = 64
-"""Messages revived in one entry."""
+"""The maximum number of messages revived in one entry."""
 ADOPT_MAX = 1_024
-"""Messages of one queue that are adopted and not copied yet."""
+"""The maximum number of messages in one queue that are adopted but not copied yet."""
 IDLE_S = 1.0
-"""Longest sleep."""
+"""The longest sleep of the loop."""
 AGAIN_S = 1.0
-"""After a read or a write that failed."""
+"""The pause after a failed read or write."""
 STALE_MAX = 65_536
-"""Timers pushed since the heap was built; beyond this, and beyond its size then, it is rebuilt."""
+"""The heap is rebuilt when the timers pushed since the last rebuild exceed both this and its size at that time."""
 SLICE = 512
 STALE_SLICE = 65_536
-"""Timers that are started or handled, and timers that are freed, before other tasks get their turn."""
+"""The number of timers to start or handle, and the number to free, before yielding to other tasks."""
 ORDERED = -1
-"""In place of a pop time: the timer of an ordered batch."""
+"""The pop time that marks the timer of an ordered batch."""
 _NEVER_MS = 1 << 63
 _FIRST_POP_TIME = FIRST_POP_TIME.encode()
 
 
 class _LeaseTimer(Struct, frozen=True, order=True, gc=False):
-    """Untracked, so that a million of them do not lengthen a garbage collection."""
+    """The timer of one lease. Not tracked by the garbage collector, so that a million of them do not slow it down."""
 
     due_s: float
     gid: int
@@ -84,10 +84,10 @@ class _LeaseTimer(Struct, frozen=True, order=True, gc=False):
 
 @dataclass(slots=True)
 class _Expired:
-    """The messages for one entry."""
+    """The expired messages that go into one entry."""
 
     messages: dict[tuple[int, int, int], tuple[_LeaseTimer, Record | None]] = field(default_factory=dict)
-    """By consumer group id, queue key and offset. No record: retention has deleted it."""
+    """Keyed by consumer group id, queue key and offset. The record is None if retention has deleted it."""
     size: int = 0
 
 
@@ -100,14 +100,14 @@ class PopRevive(Feature):
         self.visible_again: Callable[[int, int], None] = lambda gid, key: None
         """Called with (consumer group id, queue key) when an ordered queue can deliver again."""
         self.lite_listeners: dict[int, Callable[[int, Sequence[int]], None]] = {}
-        """By consumer group id: called with the queue key and offsets of messages that are no longer in flight."""
+        """Consumer group id → a callback for the queue key and offsets of messages that are no longer in flight."""
         self._heap: list[_LeaseTimer] = []
         self._redeliverable: set[tuple[int, int]] = set()  # membership only
-        """Places whose ordered batch has expired and has attempts left."""
+        """The (gid, queue key) pairs whose ordered batch has expired and has attempts left."""
         self._since_ms = _NEVER_MS
-        """Log time since which this replica, as leader, knows of everything that came back."""
+        """The log time since which `_came_back` is complete."""
         self._came_back: set[tuple[int, int, int]] = set()
-        """(consumer group id, queue key, offset) of what came back since."""
+        """The (consumer group id, queue key, offset) of each message revived since `_since_ms`."""
         self._pushed = 0
         self._built_from = 0
         self._wake = trio.Event()
@@ -125,7 +125,7 @@ class PopRevive(Feature):
         self._push(_LeaseTimer(due_s, gid, key, offsets[0], offsets[-1], pop_ms, until_ms))
 
     def schedule(self, gid: int, key: int) -> None:
-        """Start timers for everything that the table has in flight in one queue."""
+        """Start timers for all in-flight messages of a consumer group in one queue."""
         pop = self._admission.view.tables.pop
         if (queue := pop.queue(gid, key)) is not None:
             for pop_ms, until_ms, offsets in queue.rows():
@@ -134,7 +134,7 @@ class PopRevive(Feature):
             self.batch_changed(gid, key)
 
     def _arrived(self, queues: Sequence[ChainedQueue]) -> None:
-        """Queues have moved here with their leases. What came back at their former owner is not known here."""
+        """Start timers for queues that moved here with their leases. Revivals at their former owner are unknown."""
         pop, keys = self._admission.view.tables.pop, {queue.key for queue in queues}
         sealed_ms = max((item.sealed_ms for queue in queues for item in queue.chain[:-1]), default=0)
         self._forget(max(self._since_ms, self._admission.log_time(), sealed_ms))
@@ -143,7 +143,7 @@ class PopRevive(Feature):
                 self.schedule(gid, key)
 
     def batch_changed(self, gid: int, key: int) -> None:
-        """Messages of an ordered batch were acknowledged, or got another invisible time."""
+        """Update an ordered batch's timer after messages were acknowledged or their invisible time changed."""
         batch = self._admission.view.tables.pop.batch(gid, key)
         if batch is None:
             self._redeliverable.discard((gid, key))
@@ -161,7 +161,7 @@ class PopRevive(Feature):
         self._push(replace(timer, due_s=trio.current_time() + AGAIN_S))
 
     async def _rebuild(self) -> None:
-        """Replace the timers by those of what is in flight. What is popped meanwhile may get two, which is harmless."""
+        """Rebuild the timers from the in-flight messages. A concurrent pop may get two timers, which is harmless."""
         stale, self._heap = self._heap, []
         while len(stale) > STALE_SLICE:
             del stale[-STALE_SLICE:]
@@ -180,20 +180,20 @@ class PopRevive(Feature):
     # --- for pops and acknowledgements
 
     def is_blocked(self, gid: int, key: int) -> bool:
-        """Whether the ordered batch in this queue keeps it from delivering."""
+        """Return whether the ordered batch in this queue blocks further delivery."""
         return (gid, key) not in self._redeliverable
 
     def may_have_come_back(self, gid: int, key: int, offset: int, pop_ms: int) -> bool:
-        """For a message that was popped then and is not in flight: False if it surely was acknowledged.
+        """Return False if a message that was popped at `pop_ms` and is no longer in flight was certainly acknowledged.
 
-        Log time does not tell: it may stand still while the monotonic clock, by which messages come back, runs.
+        Log time cannot decide this, because it may stand still while leases expire on the monotonic clock.
         """
         return pop_ms <= self._since_ms or (gid, key, offset) in self._came_back
 
     def adopt(self, gid: int, key: int) -> None:
-        """Take and release the unread messages of a retry queue, which moves them to the one that the group reads.
+        """Lease and release a retry queue's unread messages, which moves them to the retry topic that the group reads.
 
-        Takes up to `ADOPT_MAX`. Raises `Overloaded` and `NotLeading`.
+        Handles up to `ADOPT_MAX` messages. Raises `Overloaded` or `NotLeading`.
         """
         queue = self._queues.find(key)
         first, end = queue.bounds() if queue is not None else (0, 0)
@@ -220,11 +220,11 @@ class PopRevive(Feature):
 
     @leader_task
     async def run_term(self) -> None:
-        """Revive until cancelled. Starts with what the log has in flight."""
+        """Revive messages until cancelled, starting with those that are in flight according to the log."""
         try:
             await self._work()
         except NotLeading:
-            await trio.sleep_forever()  # the term is over: this task is about to be cancelled
+            await trio.sleep_forever()  # the term has ended, so this task is about to be cancelled
 
     async def _work(self) -> None:
         self._forget(self._admission.log_time())
@@ -252,7 +252,9 @@ class PopRevive(Feature):
             try:
                 await (self._expire_ordered(timer) if timer.pop_ms == ORDERED else self._collect(expired, timer))
             except (OSError, StoreError, Overloaded, Refused) as error:
-                log.warning("popped messages cannot be revived now", extra={"error": str(error)})
+                log.warning(
+                    "cannot read or store popped messages for redelivery, will retry", extra={"error": str(error)}
+                )
                 self._postpone(timer)
         await trio.lowlevel.checkpoint()
         self._put(expired)
@@ -261,7 +263,7 @@ class PopRevive(Feature):
         return len(expired.messages) >= BATCH_MAX or expired.size >= self._copier.batch_bytes
 
     def _leased(self, timer: _LeaseTimer, first: int, last: int) -> list[int]:
-        """The offsets that are still under the timer's lease. None are while the queue moves, or after it has."""
+        """Return the offsets that are still under the timer's lease. There are none during or after a move."""
         queue = self._admission.view.tables.pop.queue(timer.gid, timer.key)
         offsets = [] if queue is None else queue.leased(timer.pop_ms, timer.until_ms, first, last)
         return offsets if offsets and self._is_served(timer) else []
@@ -270,7 +272,7 @@ class PopRevive(Feature):
         return self._queues.find(timer.key) is not None
 
     async def _read(self, timer: _LeaseTimer, first: int, count: int) -> tuple[dict[int, Record], int]:
-        """Records by offset, and the offset after the range that was read."""
+        """Return records by offset, and the offset after the range that was read."""
         queue, group = self._queues.find(timer.key), self._admission.view.tables.groups.by_id[timer.gid]
         assert queue is not None
         found = await queue.fetch_stored(group.name, first, count, self._copier.batch_bytes)
@@ -278,7 +280,7 @@ class PopRevive(Feature):
         return records, max(found.next_offset, first + 1)
 
     async def _collect(self, expired: _Expired, timer: _LeaseTimer) -> None:
-        """Read the first messages of an expired lease; the rest is due again at once."""
+        """Read the first messages of an expired lease, and make the rest due again immediately."""
         offsets = self._leased(timer, timer.first, timer.last)
         if not offsets:
             return
@@ -292,7 +294,7 @@ class PopRevive(Feature):
             expired.size += records[offset].size if offset in records else 0
 
     def _put(self, expired: _Expired) -> None:
-        """Append the copies and the ends of the originals in one entry, without what was settled during the reads."""
+        """Append the copies and end the original leases in one entry, skipping messages settled during the reads."""
         copies: list[PendingCopy] = []
         in_place: list[Op] = []
         done: dict[tuple[int, int], list[int]] = defaultdict(list)
@@ -314,7 +316,7 @@ class PopRevive(Feature):
         try:
             revived = self._copier.put(copies, [PopDone(rows), *in_place])
         except (Overloaded, Refused) as error:
-            log.info("popped messages wait a moment longer", extra={"error": str(error)})
+            log.info("postponing the redelivery of popped messages", extra={"error": str(error)})
             for (_, _, offset), (timer, _) in expired.messages.items():
                 self._postpone(replace(timer, first=offset, last=offset))
             return
@@ -327,7 +329,7 @@ class PopRevive(Feature):
         self._counters.pop_revived += len(revived)
 
     def _copy(self, group: GroupInfo, state: Redeliver | Dead, pop_ms: int, record: Record) -> PutMessage | None:
-        """The message for the next attempt, or for the dead letters. None if its topic has been deleted."""
+        """Return the copy for the next attempt or for the dead letters, or None if its topic has been deleted."""
         topics, source = self._admission.view.tables.topics, record.topic.decode()
         origin = origin_topic(record, group.name)
         if is_retry(source) and topics.deleted_after(origin, record.position):
@@ -348,11 +350,11 @@ class PopRevive(Feature):
         return message
 
     async def _expire_ordered(self, timer: _LeaseTimer) -> None:
-        """Let the queue deliver again, after making a dead letter of a message that has had its last attempt."""
+        """Unblock the queue, after dead-lettering its first message if that has had its last attempt."""
         gid, key = timer.gid, timer.key
         batch = self._batch(timer)
         if batch is None or batch.blocked_until != timer.until_ms:
-            return  # the change has started another timer
+            return  # the change started another timer
         head = batch.floor
         record = (await self._read(timer, head, 1))[0].get(head)
         if self._batch(timer) != batch:
@@ -380,6 +382,10 @@ class PopRevive(Feature):
 
 
 def _next_state(group: GroupInfo, record: Record, released: bool, earlier: int = 0) -> Redeliver | Dead:
-    """`earlier`: failed attempts that the record does not count. A failed message has had its back-off in flight."""
+    """Return the next state of a message whose lease has ended.
+
+    `earlier` is the number of failed attempts that the record does not count. A failed message has already spent its
+    backoff in flight, so it is treated as timed out.
+    """
     event = DeliveryEvent.RELEASED if released else DeliveryEvent.TIMED_OUT
     return transition(event, record.reconsume_times + earlier + 1, retry_policy(group.settings))

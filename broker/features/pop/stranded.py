@@ -1,7 +1,7 @@
 """Moves pop retries that no pop will read to the retry topic that their subscription does read.
 
-That is the case for a subscription that now pulls, and for the retries that earlier releases stored under the name
-`%RETRY%group_topic`. The leader watches the retry topics that have unread messages; while there are none it sleeps.
+This applies to a subscription that has switched to pull, and to retries that earlier releases stored under the name
+`%RETRY%group_topic`. The leader watches the retry topics that have unread messages, and sleeps while there are none.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ BATCH_MAX: Final = 64
 
 
 class StrandedRetries(Feature):
-    """One per replica."""
+    """Moves the stranded retries of one replica group while this replica is the leader."""
 
     def __init__(self, replica: ReplicaContext, revive: PopRevive) -> None:
         super().__init__(replica)
@@ -89,7 +89,7 @@ class StrandedRetries(Feature):
         )
 
     async def _check(self, topic: Topic) -> float | None:
-        """Move some of a topic's stranded retries. Returns the time until the next check, if one is needed."""
+        """Move a batch of a topic's stranded retries. Return the time until the next check, if one is needed."""
         queues = [queue for queue in self._queues.served(topic) if queue.count_from(0)]
         if not queues or self._admission.view.topic(topic.name.encode()) is not topic:
             return None
@@ -99,11 +99,11 @@ class StrandedRetries(Feature):
         try:
             return await self._migrate(topic.name, queues)
         except (OSError, StoreError) as error:
-            log.warning("retries cannot be read now", extra={"topic": topic.name, "error": str(error)})
+            log.warning("cannot read retries, will try again", extra={"topic": topic.name, "error": str(error)})
             return CHECK_S
 
     def _unread(self, gid: int, queue: Queue) -> int:
-        """The first offset that the group has neither finished nor in flight."""
+        """Return the first offset that the group has neither finished nor leased."""
         in_flight = self._admission.view.tables.pop.queue(gid, queue.key)
         following = 0 if in_flight is None else in_flight.next
         return max(queue.bounds()[0], following, self._admission.committed(gid, queue.key) or 0)
@@ -120,7 +120,8 @@ class StrandedRetries(Feature):
         if subscription.mode != "pull":
             topic = view.topic(owner.topic.encode())
             reads = members.pushes(owner.topic) or self._subscriptions.by_pattern(group, owner.topic) is not None
-            if reads and topic is not None and not self._queues.served(topic):  # they moved, so no pull comes here
+            # the queues moved, so no pull arrives here
+            if reads and topic is not None and not self._queues.served(topic):
                 usage = Usage("pull", subscription.expression, subscription.expression_type)
                 self._subscriptions.observe(owner.group, owner.topic, usage, "client")
             return CHECK_S
@@ -128,7 +129,7 @@ class StrandedRetries(Feature):
             self._revive.adopt(group.gid, queue.key)
         return BUSY_S
 
-    # --- the name of earlier releases
+    # --- the retry topic name of earlier releases
 
     async def _migrate(self, name: str, queues: Sequence[Queue]) -> float | None:
         tables = self._admission.view.tables
@@ -140,9 +141,10 @@ class StrandedRetries(Feature):
         return BUSY_S if any(moved) else None
 
     async def _move(self, owner: RetryOwner, owners: Sequence[RetryOwner], queue: Queue, *, shared: bool) -> bool:
-        """Copy a batch of a subscription's retries, and log its offset in the same entry. False if none is unread.
+        """Copy a batch of a subscription's retries and log its offset in the same entry. Return False if none is
+        unread.
 
-        `shared`: the topic is also the retry topic of a consumer group with that whole name.
+        `shared` means that the topic is also the retry topic of a consumer group named `group_topic`.
         """
         group = self._admission.view.group(owner.group)
         if group is None or not queue.count_from(start := self._unread(group.gid, queue)):
@@ -166,7 +168,7 @@ class StrandedRetries(Feature):
         return True
 
     async def _owners_of(self, retry: Record, owners: Sequence[RetryOwner]) -> list[RetryOwner]:
-        """Of subscriptions that shared a name, the one whose topic has the original; else the oldest ones."""
+        """Among subscriptions that shared a name, return the one whose topic has the original, or else the oldest."""
         unique = properties.get(retry.properties, b"UNIQ_KEY")
         since_ms: dict[RetryOwner, int] = {}
         for owner in owners:

@@ -1,12 +1,11 @@
 """Held pops: long polling for pop consumers.
 
-Pops that found nothing wait in a table.
-`PopWaking` wakes them on new messages, expired invisibility and timeout. An event only takes a note of a (consumer
-group, topic) pair; one task serves what was noted, the oldest wait first, so a burst of events costs one check.
+Pops that found nothing wait in a table. `PopWaking` wakes them when messages arrive or become visible again, and at
+their timeout. An event only marks a (consumer group, topic) pair, and one task serves the marked pairs, oldest pop
+first, so a burst of events costs a single check.
 
-A pop waits for any queue of its topic and of the topic's retry topic, so it is found by the pair (consumer group,
-topic), and a queue leads to the pairs that are interested in it. The first to come is served first. How many are held,
-and how long, is decided by `broker.features.long_poll.HeldRequests`.
+A pop waits for any queue of its topic and of the retry topic. Pops are therefore indexed by pair, and each queue maps
+to the pairs that watch it. `broker.features.long_poll.HeldRequests` enforces the limits and deadlines.
 """
 
 from __future__ import annotations
@@ -30,37 +29,37 @@ __all__ = ["Pair", "PopWait", "PopWaits", "PopWaking"]
 PER_LINK_MAX = 4_096
 
 Pair = tuple[str, str]
-"""Consumer group, topic."""
+"""A consumer group and a topic."""
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
 class PopWait(HeldRequest):
-    """One pop, or a question whether there is something to pop."""
+    """A pop, or with `query_only` a notification request."""
 
     queue: int
-    """-1: any."""
+    """The queue number, or -1 for any."""
     count: int
     invisible_ms: int
     ordered: bool
     attempt: str
     init: int
     gid: int = 0
-    """Of the consumer group at the last look. A held pop must not bring a deleted group back."""
+    """The consumer group's id at the last attempt. It keeps a held pop from recreating a deleted group."""
     own: frozenset[int] | None = None
-    """Of the topic's queues only these; None: all."""
+    """The queues of the topic to pop from, or None for all."""
     own_retries: frozenset[int] | None = None
-    """The same for the group's retry topic; None: all, unless a member pulls."""
+    """The same for the group's retry topic. None means all, unless a member pulls that topic."""
     forwarded: bool = False
-    """By another replica group, where its acknowledgements will arrive: so it takes no retries, which lie here."""
+    """Whether another replica group forwarded the pop. It gets no retries from here, since its acks arrive there."""
     large: bool = False
-    """The request has `count_max`."""
+    """Whether the request sets `count_max`."""
     expanded_max: int = -1
-    """Bytes of the response, decompressed; -1: compressed bodies count as they are stored."""
+    """The limit on the response's decompressed size, or -1 to count compressed bodies at their stored size."""
     query_only: bool = False
     by_priority: bool = False
-    """The last look went from the highest priority down."""
+    """Whether the last attempt read the queues from the highest priority down."""
     unacknowledged: int = 0
-    """At the last look a queue gave nothing because the group has so many of its messages out."""
+    """The in-flight count of a queue that the last attempt skipped for being at the limit, or 0."""
 
     @property
     def pair(self) -> Pair:
@@ -72,7 +71,7 @@ class PopWait(HeldRequest):
 
     @property
     def alike(self) -> object:
-        """When a wait found nothing, another one that is equal in this will not find anything either."""
+        """An equivalence key. If one pop finds nothing, neither will another with an equal key."""
         return (
             self.queue,
             self.own,
@@ -92,17 +91,17 @@ class PopWaits(HeldRequests[PopWait]):
         super().__init__(total_max=total_max, per_link_max=PER_LINK_MAX)
         self._watchers: dict[int, dict[Pair, None]] = {}
         self._keys: dict[Pair, dict[int, None]] = {}
-        """The same the other way round."""
+        """The inverse of `_watchers`."""
 
     def pairs(self) -> list[Pair]:
         return [next(iter(waiting)).pair for waiting in self._by_key.values()]
 
     def interested(self, keys: Iterable[int]) -> list[Pair]:
-        """The pairs that wait for one of these queues."""
+        """Return the pairs that wait for any of these queues."""
         return [pair for key in keys for pair in self._watchers.get(key, ())]
 
     def watch(self, pair: Pair, keys: Collection[int]) -> None:
-        """These are the queues of a pair (again, when its topics changed)."""
+        """Register the queues that a pair waits for. Call this again when its topics change."""
         self._keys.setdefault(pair, {}).update(dict.fromkeys(keys))
         for key in keys:
             self._watchers.setdefault(key, {})[pair] = None
@@ -116,13 +115,13 @@ class PopWaits(HeldRequests[PopWait]):
 
 
 class Attempt(Protocol):
-    """Answers a wait if there is something, else holds it (or says that there is nothing). True: it is answered."""
+    """Responds to a pop with messages, or else holds it or sends an empty response. Returns False if it is held."""
 
     def __call__(self, wait: PopWait, *, may_hold: bool) -> bool: ...
 
 
 class PopWaking(Component):
-    """One per replica."""
+    """Wakes the held pops of one replica."""
 
     def __init__(self, waits: PopWaits, admission: Admission, attempt: Attempt) -> None:
         self._waits = waits
@@ -131,47 +130,47 @@ class PopWaking(Component):
         self._runnable: dict[Pair, None] = {}
         self._wake = trio.Event()
         self.full: set[tuple[int, int]] = set()  # membership only
-        """(consumer group id, queue key) where too many messages were out: `PopSelector` keeps it."""
+        """The (consumer group id, queue key) pairs at the in-flight limit. Maintained by `PopSelector`."""
 
     def acknowledged(self, gid: int, key: int) -> None:
-        """A message is done: perhaps its queue gives more to this consumer group now."""
+        """Wake the pops of a queue that was at the in-flight limit, after a message was acknowledged."""
         if (gid, key) in self.full:
             self.touched({key: 0})
 
     @on_queues_changed
     def touched(self, touched: Mapping[int, int]) -> None:
-        """Queues got messages. Called by the dispatcher, so it only takes a note."""
+        """Mark the pairs whose queues received messages. The dispatcher calls this, so the work is deferred."""
         if len(self._waits):
             for pair in self._waits.interested(touched):
                 self.run_soon(pair)
 
     @on_topics_changed
     def topics_changed(self) -> None:
-        """A queue may have been added for which a pop waits: a retry topic, above all."""
+        """Update the watched queues, since one may have been added, typically with a new retry topic."""
         if len(self._waits) and self._admission.admitting:
             for pair in self._waits.pairs():
                 self.watch(self._waits.waiting(pair)[0])
                 self.run_soon(pair)
 
     def wake(self, group: str, topic: str) -> None:
-        """Something of this topic is visible again for this consumer group."""
+        """Wake a consumer group's pops of a topic, because messages have become visible again."""
         if (group, topic) in self._waits:
             self.run_soon((group, topic))
 
     def visible_again(self, gid: int, key: int) -> None:
-        """The same by id and queue (`PopRevive`)."""
+        """Like `wake`, but by consumer group id and queue key. Called by `PopRevive`."""
         tables = self._admission.view.tables
         group, topic = tables.groups.by_id.get(gid), tables.topics.by_id.get(tid_of(key))
         if group is not None and topic is not None:
             self.wake(group.name, subscribed_topic(topic.name, group.name))
 
     def run_soon(self, pair: Pair) -> None:
-        """Look again for those who wait for this pair."""
+        """Schedule another attempt for the pops of this pair."""
         self._runnable[pair] = None
         self._wake.set()
 
     def watch(self, wait: PopWait) -> None:
-        """Note the queues that the waiting pops are interested in."""
+        """Register the queues that a held pop waits for."""
         view = self._admission.view
         names = (wait.topic, retry_topic(wait.group, wait.topic), retry_topic(wait.group))
         topics = [topic for name in names if (topic := view.topic(name.encode())) is not None]
@@ -194,11 +193,11 @@ class PopWaking(Component):
                     await trio.lowlevel.checkpoint()
 
     def _serve(self, pair: Pair) -> None:
-        """Serve the waiting pops, the oldest first, until no message is left for any of them."""
-        vain: set[object] = set()  # membership only
+        """Serve a pair's held pops, oldest first, until no message is left for any of them."""
+        found_nothing: set[object] = set()  # membership only
         for wait in self._waits.waiting(pair):
-            if wait.active and wait.alike not in vain and not self._attempt(wait, may_hold=True):
-                vain.add(wait.alike)
+            if wait.active and wait.alike not in found_nothing and not self._attempt(wait, may_hold=True):
+                found_nothing.add(wait.alike)
 
     async def _sweep(self) -> None:
         while True:
