@@ -1,18 +1,19 @@
-"""Admission to the log: everything that is to be written there comes in through `Admission`, while this replica leads.
+"""Admission to the log. While this replica is the leader, every write enters through `Admission`.
 
-Admission is synchronous; the replicator decides when a batch closes and learns whether it was committed. The parts:
+Admission is synchronous. The replicator decides when a batch closes, and learns whether it was committed. The parts
+are:
 
-- `terms.LeaderTerm`: leadership, batches, entries in flight. The replicator works with this one.
-- `sends.Sends`: messages, each stored once.
-- `Admission` itself: ops (what changes topics, groups, settings ...) and consumer offsets.
+- `leader_term.LeaderTerm`: leadership, batches and entries in flight. This is the replicator's interface.
+- `sends.Sends`: messages, with deduplication.
+- `Admission` itself: ops (changes to topics, consumer groups, settings and so on) and consumer offsets.
 
-Promises:
+Guarantees:
 
-- Order of admission is order in the log. A refusal (`Refused`, `NotLeading`, `Busy`) leaves nothing behind.
-- A repeat of a message that is in the log, or on its way there, is not stored again; its answer never comes before the
+- The order of admission is the order in the log. A rejected request (`Refused`, `NotLeading`, `Busy`) has no effect.
+- A duplicate of a message that is in the log or in flight is not stored again. Its response is never sent before the
   first copy is committed.
-- An answer that says OK belongs to a committed entry; consumer offsets and `apply` answer when it is *applied*.
-- Log time and store time never go back: max(wall clock, log time before).
+- A success response is sent only for a committed entry. Consumer offsets and `apply` wait until the entry is *applied*.
+- Log time and store time never decrease: each is max(wall clock, previous log time).
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ __all__ = ["Admission"]
 
 
 class Admission:
-    """One per replica."""
+    """The entry point for all writes of one replica."""
 
     def __init__(
         self,
@@ -62,22 +63,22 @@ class Admission:
 
     @property
     def admitting(self) -> bool:
-        """Leader, and the view is complete."""
+        """Whether this replica is the leader and its view is complete."""
         return self.leader_term.present is not None
 
     @property
     def view(self) -> LeaderView:
-        """What the leader decides with. Raises `NotLeading`."""
+        """The leader's view, which includes uncommitted changes. Raises `NotLeading`."""
         return self.leader_term.leading.view
 
     # --- time
 
     def log_time(self) -> int:
-        """The wall clock, never less than anything in the log: what is admitted from now on is not before it."""
+        """Return the wall clock, but no less than any time in the log. Later writes get this time or a later one."""
         return self.leader_term.leading.now()
 
     async def settle(self) -> None:
-        """Return when everything that was admitted so far is applied here. Raises `NotLeading` when the term ends."""
+        """Wait until everything admitted so far is applied on this replica. Raises `NotLeading` if the term ends."""
         if not await self.leader_term.all_applied(self.leader_term.leading):
             raise NotLeading(self.leader_term.owner.leader)
 
@@ -92,7 +93,7 @@ class Admission:
         mark: Callable[[int, int, int], Op] | None = None,
         settled: Callable[[WriteOutcome], None] | None = None,
     ) -> None:
-        """Messages of the broker's own and ops in one entry; see `Sends.put_own`."""
+        """Write the broker's own messages and ops in one entry. See `Sends.put_own`."""
         if reqs:
             self.sends.put_own(reqs, response, ops=ops, mark=mark, settled=settled)
         else:
@@ -105,17 +106,17 @@ class Admission:
         *,
         responses: Sequence[Response] = (),
     ) -> None:
-        """Ops in one entry, in their order. Raises as `put` does.
+        """Write ops in one entry, in order. Raises the same errors as `Sends.put`.
 
-        `settled` is told the outcome of the entry; each of `responses` is sent (its `ok_frame` when that is OK).
+        `settled` is called with the outcome of the entry. Each of `responses` is sent, with its `ok_frame` on success.
         """
         self._put_ops(ops, settled=settled, responses=responses)
 
     async def apply(self, ops: Sequence[Op]) -> None:
-        """Write ops and return when they are applied on this replica.
+        """Write ops and wait until they are applied on this replica.
 
-        Raises `Refused`, `Busy` and `NotLeading` when they surely take no effect, `OutcomeUnknown` when they may.
-        Cancelled: they take effect or not, nobody is told.
+        Raises `Refused`, `Busy` or `NotLeading` if they definitely have no effect, and `OutcomeUnknown` if they may
+        have one. If the call is cancelled, they may or may not take effect, and the outcome is not reported.
         """
         done = trio.Event()
         outcomes: list[WriteOutcome] = []
@@ -142,12 +143,12 @@ class Admission:
     ) -> None:
         term = self.leader_term.leading
         if not ops:
-            raise ValueError("an entry without any op")
+            raise ValueError("an entry needs at least one op")
         check_ops(ops, term.view.tables.settings.feature_level)
         ops = with_resets(term.view.tables, ops, self.leader_term.readers_of)
         encoded = [encode_op(op) for op in ops]
         if any(isinstance(op, TopicDel) for op in ops) and term.batches.current is not None:
-            # The payload is applied before the records of its entry: those of the topic must be in an entry before.
+            # An entry's payload is applied before its records, so the topic's records must be in an earlier entry.
             term.batches.close()
         batch = term.reserve(sum(map(len, encoded)), 0)
         term.add_ops(batch, ops, encoded)
@@ -171,7 +172,7 @@ class Admission:
         order: bool = False,
         attributes: Mapping[str, str] | None = None,
     ) -> TopicPut:
-        """The op that creates a topic or changes it. Put it in the same step: the id is given by the present view."""
+        """Return the op that creates or updates a topic. Write it without yielding: its id is from the current view."""
         return topic_change(
             self.view.tables,
             name,
@@ -187,11 +188,11 @@ class Admission:
     def group_ops(
         self, name: str, settings: Mapping[str, Scalar] | None = None, *, retry_queues: int = 1, unit: bool = False
     ) -> list[Op]:
-        """The ops that create a consumer group with its retry topic, or change it. Put them in the same step."""
+        """Return the ops that create a consumer group and its retry topic, or update it. Write them without yielding."""
         return create_group(self.view.tables, name, settings, retry_queues=retry_queues, unit=unit)
 
     def ensure_topic(self, name: bytes, *, default_topic: bytes = b"TBW102", default_queues: int = 4) -> Topic:
-        """The topic, created by the rules of auto-creation when it is unknown. Raises `Refused` as a send would."""
+        """Return the topic, auto-creating it if it does not exist. Raises `Refused` as a send would."""
         known = self.view.topic(name)
         if known is not None:
             return known
@@ -201,13 +202,14 @@ class Admission:
         return tables.topics.by_id[op.tid]
 
     def ensure_group(self, name: str) -> GroupInfo:
-        """The consumer group, created when it is unknown and that is allowed. Raises `Refused`."""
+        """Return the consumer group, creating it if it does not exist. Raises `Refused` if that is not allowed."""
         known = self.view.group(name)
         if known is not None:
             return known
         if not self.leader_term.config.creation.auto_create_group:
             raise Refused(ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST, f"consumer group {name!r} does not exist")
-        ops = self.group_ops(name, retry_queues=0 if name.startswith(REDRIVE_PREFIX) else 1)  # it only keeps offsets
+        # a redrive group only stores offsets
+        ops = self.group_ops(name, retry_queues=0 if name.startswith(REDRIVE_PREFIX) else 1)
         self._put_ops(ops)
         assert isinstance(ops[0], GroupPut)
         return ops[0]
@@ -226,12 +228,13 @@ class Admission:
         first_poll: bool = False,
         response: Response | None = None,
     ) -> None:
-        """A consumer's progress. An answer goes out when it is applied; an update that is ignored is answered at once.
+        """Commit a consumer offset. The response is sent once it is applied, or at once if the update is ignored.
 
-        `newest_puller`: the update comes over the connection that made the newest pull of this queue for this consumer
-        group. `forced`: the client says that it seeks (ext `set=1`). `first_poll`: a consumer began to read there,
-        which counts where nothing was committed before. Raises `Refused` for an unknown topic, group or queue and for
-        an offset beyond the queue's end.
+        `newest_puller` means that the update came over the connection that made the consumer group's latest pull of
+        this queue. `forced` means that the client is seeking (ext `set=1`). `first_poll` means that a consumer started
+        reading at this offset, which is stored only if no offset was committed before.
+
+        Raises `Refused` for an unknown topic, consumer group or queue, and for an offset past the end of the queue.
         """
         term = self.leader_term.leading
         info = term.view.topic(topic.encode())
@@ -258,11 +261,11 @@ class Admission:
 
     @property
     def fenced(self) -> bool:
-        """Is a reset of offsets waiting for its consumer to notice? Then report pulls with `note_pull`."""
+        """Whether a consumer has yet to follow an offset reset. If so, report pulls with `note_pull`."""
         return self.leader_term.present is not None and self.leader_term.present.commits.fenced
 
     def note_pull(self, group: str, topic: str, queue: int, offset: int) -> None:
-        """A consumer group pulls; at the place of a reset, its commits count again."""
+        """Record a pull. A pull at the offset of a reset lifts the fence, so commits are accepted again."""
         term = self.leader_term.present
         if term is None:
             return
@@ -271,23 +274,23 @@ class Admission:
             term.commits.saw_pull(consumers.gid, key_of(info.tid, queue), offset)
 
     def committed(self, gid: int, key: int) -> int | None:
-        """The newest offset that was taken for a queue, on its way into the log or in it. Raises `NotLeading`."""
+        """Return the latest offset accepted for a queue, whether pending or in the log. Raises `NotLeading`."""
         return self.leader_term.leading.commits.known(gid, key)
 
     def moved_to(self, group: str, key: int) -> int | None:
-        """Where a reset wants this consumer group to read a queue; None when it may read where it does."""
+        """Return the offset to which a reset redirects this consumer group, or None if no reset is pending."""
         term = self.leader_term.present
         consumers = term.view.group(group) if term is not None else None
         if term is None or consumers is None:
             return None
         return term.commits.moved_to(consumers.gid, key, self.leader_term.clock.wall_ms())
 
-    # --- the task
+    # --- background tasks
 
     async def run(
         self, *, task_status: Any = trio.TASK_STATUS_IGNORED
     ) -> None:  # Any: TaskStatus[None] and its default
-        """Serve until cancelled."""
+        """Run the background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sends.duplicates.lookups.run)
             nursery.start_soon(self.leader_term.form_for_offsets)

@@ -1,19 +1,19 @@
-"""The life of a batch: it collects admitted requests, is closed, is taken as an entry, is settled, is applied.
+"""The lifecycle of a batch: it collects admitted requests, is closed, taken as an entry, settled and applied.
 
-The leader is the only appender, so a batch knows its index, its position and with it the position of every record while
-it grows: records are packed once, here, and never touched again. `BatchQueue` opens, closes and seals batches in order:
+Only the leader appends, so a batch knows its index, its position and the position of every record while it is still
+open. Records are packed once and never modified. `BatchQueue` opens, closes and seals batches in order:
 
-- A batch closes at 1 MiB or 1,024 records. One request may make a larger one, alone: up to 8 MiB and 65,535 records.
-- The replicator decides when a batch is taken. What arrives meanwhile opens the next batch after a closed one: with
-  the control payload fixed, its end is known, so the following positions are too.
-- An entry never spans segments. A batch that might not fit the rest of a segment begins after a filler, which is
-  decided when its first item arrives. Sizes of control payloads are counted by upper bounds until the batch closes.
+- A batch closes at 1 MiB or 1,024 records. A larger request gets a batch of its own, of up to 8 MiB and 65,535 records.
+- The replicator decides when a batch is taken. Requests that arrive meanwhile open a new batch after the closed one.
+  Closing fixes the control payload, so the batch's end and all following positions are known.
+- An entry never spans segments. A batch that might not fit in the rest of a segment starts after a filler. This is
+  decided when its first item arrives. Until a batch closes, upper bounds are used for the size of its control payload.
 
-A `Term` has the batches that are not taken yet, and they end with it. `PendingBatches` is the one table of those that
-are entries, and serves all terms: what a leader proposed may still be committed after it was deposed, and its clients
-then hear so.
+A `Term` owns the batches that are not taken yet, and they are dropped when it ends. `PendingBatches` tracks those that
+have become entries, across all terms: an entry may still be committed after its leader was deposed, and its clients
+then get a success response.
 
-Nothing here waits or knows what a record means.
+Nothing in this module blocks or interprets a record.
 """
 
 from __future__ import annotations
@@ -61,22 +61,22 @@ __all__ = [
 CLOSE_BYTES: Final = 1 << 20
 CLOSE_RECORDS: Final = 1024
 QUEUED_BYTES_MAX: Final = 16 << 20
-"""Closed batches that wait for the replicator; above it requests are refused as busy."""
+"""Limit on closed batches that wait for the replicator. Above it, requests are rejected as busy."""
 
 _PAYLOAD_BYTES: Final = 64
-"""Upper bound of what surrounds the ops of a payload, and the heads of the two ops below."""
+"""Upper bound on the framing of a payload's ops, plus the headers of ops 7 and 8."""
 RUN_BYTES: Final = 48
-"""Upper bound of one producer run in op 7: six numbers of at most nine bytes, mostly far less."""
+"""Upper bound on one producer run in op 7: six numbers of at most nine bytes, usually far fewer."""
 OWN_BYTES: Final = 12
-"""Upper bound of one range in op 8."""
+"""Upper bound on one range in op 8."""
 
 
 class TooLarge(Exception):
-    """One request needs more than an entry, or than a segment, can hold."""
+    """A single request does not fit in an entry or in a segment."""
 
 
 class OpenBatch:
-    """One entry in the making, and the requests that wait for it."""
+    """An entry under construction, and the requests that wait for it."""
 
     __slots__ = (
         "at",
@@ -106,15 +106,15 @@ class OpenBatch:
         self.term = term
         self.position = position
         self.capacity = capacity
-        """The most that header, records and payload may take here."""
+        """The maximum size of header, records and payload at this position."""
         self.limit = min(capacity, CLOSE_BYTES)
-        """Nothing that would make it larger is added to what is there already."""
+        """The size beyond which no further request is added."""
         self.opened_ms = 0
-        """When its first request came, by the wall clock."""
+        """The wall-clock time of its first request."""
         self.filler = filler
-        """Whether a filler goes before it."""
+        """Whether a filler precedes it."""
         self.cost = HEADER_BYTES + _PAYLOAD_BYTES
-        """Upper bound of the entry's size as it stands."""
+        """Upper bound on the entry's current size."""
         self.records: list[bytes] = []
         self.at = position + HEADER_BYTES
         """Position of the next record."""
@@ -124,16 +124,17 @@ class OpenBatch:
         self.control: bytes | None = None
         """The payload, once closed."""
         self.responses: list[tuple[Response | RunResponse, bytes]] = []
-        """Answers that go out when the entry is acknowledged, ready made for success; a run's frames back to back."""
+        """Responses to send when the entry is acknowledged, pre-encoded for success. A run's frames are concatenated.
+        """
         self.callbacks: list[Settled] = []
-        """Told the outcome when it is settled."""
+        """Called with the outcome when the entry is settled."""
         self.when_applied: list[Settled] = []
-        """Told OK when the entry is applied on this replica, anything else when it is settled."""
+        """Called with OK when the entry is applied on this replica, or with a failure when it is settled."""
         self.taken_s = 0.0
         self.short = False
-        """This and `taken_s`: see `broker.replication.base.Taken`."""
+        """See `broker.replication.base.Taken` for this and `taken_s`."""
         self.settled = False
-        """Surely stored: who waited has been told."""
+        """Whether the entry is known to be stored and its responses have been sent."""
 
     @property
     def end(self) -> int:
@@ -142,7 +143,7 @@ class OpenBatch:
         return self.at + len(self.control)
 
     def add_records(self, records: Sequence[bytes], end: int) -> None:
-        """The records were packed for positions back to back from `at` to `end`."""
+        """Add records that were packed for consecutive positions from `at` to `end`."""
         self.records += records
         self.cost += end - self.at
         self.at = end
@@ -152,12 +153,12 @@ class OpenBatch:
         self.cost += len(encoded)
 
     def add_run(self, run: ProducerRun) -> None:
-        """The producer sequences of records that were, or are about to be, added."""
+        """Add the producer sequence numbers of records that were, or are about to be, added."""
         self.runs.append(run)
         self.cost += RUN_BYTES
 
     def add_own(self, ordinal: int, count: int) -> None:
-        """Mark records as the broker's own; neighbouring ranges become one."""
+        """Mark records as the broker's own. Adjacent ranges are merged."""
         if self.own and sum(self.own[-1]) == ordinal:
             first, length = self.own[-1]
             self.own[-1] = (first, length + count)
@@ -166,11 +167,11 @@ class OpenBatch:
             self.cost += OWN_BYTES
 
     def __contains__(self, position: int) -> bool:
-        """Does this position lie in the entry?"""
+        """Return whether `position` is within the entry."""
         return self.position <= position < self.at
 
     def record_at(self, position: int) -> bytes | None:
-        """The record that begins at `position`, when it is one of this batch's."""
+        """Return the record that starts at `position`, or None if this batch has no such record."""
         at = self.position + HEADER_BYTES
         for record in self.records:
             if at == position:
@@ -180,10 +181,10 @@ class OpenBatch:
 
 
 class BatchQueue:
-    """Batches in log order: closed ones waiting to be taken, then the one that grows.
+    """Batches in log order: the closed ones that wait to be taken, then the open one.
 
-    `on_open` is called with every new batch; `on_close` with a batch about to close and the bytes of ops that may still
-    be added to it; `log_time` gives the log time of a payload.
+    `on_open` is called with every new batch. `on_close` is called with a batch that is about to close and the number of
+    bytes that it still has for ops. `log_time` returns the log time for a payload.
     """
 
     def __init__(
@@ -208,7 +209,7 @@ class BatchQueue:
         self._closed: deque[OpenBatch] = deque()
         self.current: OpenBatch | None = None
         self.closed_bytes = 0
-        """What waits in closed batches."""
+        """Total size of the closed batches."""
 
     @property
     def last_index(self) -> int:
@@ -217,7 +218,7 @@ class BatchQueue:
 
     @property
     def waiting(self) -> list[OpenBatch]:
-        """Everything not taken yet, in order."""
+        """All batches that are not taken yet, in order."""
         return [*self._closed, *([self.current] if self.current is not None else [])]
 
     @property
@@ -225,21 +226,21 @@ class BatchQueue:
         return self.current is not None or bool(self._closed)
 
     def discard_empty(self) -> None:
-        """The request for which a batch was opened turned out to be none."""
+        """Discard the open batch if it is empty, because the request that opened it was rejected."""
         batch = self.current
         if batch is not None and not batch.records and not batch.ops:
             self.current = None
 
     @property
     def full(self) -> bool:
-        """Is there a batch that will not grow any more?"""
+        """Whether any batch is closed or has reached its limit."""
         if self._closed:
             return True
         batch = self.current
         return batch is not None and (len(batch.records) >= CLOSE_RECORDS or batch.cost >= CLOSE_BYTES)
 
     def reserve(self, size: int, count: int) -> OpenBatch:
-        """The batch that takes `count` records and everything of one request, `size` bytes at most.
+        """Return a batch with capacity for one request of `count` records and at most `size` bytes.
 
         Raises `TooLarge` before anything is changed.
         """
@@ -248,15 +249,15 @@ class BatchQueue:
             return batch
         size += _PAYLOAD_BYTES
         if count > RECORDS_MAX_COUNT or size + HEADER_BYTES > min(ENTRY_MAX_BYTES, self._segment_bytes - HEADER_BYTES):
-            raise TooLarge(f"{count} records of {size} bytes in one request")
+            raise TooLarge(f"the request needs {size} bytes (record count {count})")
         if batch is not None:
             self.close()
         return self._open(size)
 
     def _open(self, size: int) -> OpenBatch:
         index, position = self._index + 1, self._end
-        # The bound may exceed what the entry will really take, and an entry that is shorter than planned must not
-        # leave a rest in which no filler fits: so the exact fit that `fits` would allow is not used.
+        # The entry may turn out shorter than its upper bound, and must not leave a remainder too small for a filler. So
+        # the exact fit that `fits` allows is not used.
         capacity = self._segment_bytes - position % self._segment_bytes - HEADER_BYTES
         filler = size + HEADER_BYTES > capacity
         if filler:
@@ -268,7 +269,7 @@ class BatchQueue:
         return batch
 
     def close(self) -> None:
-        """Fix the payload of the batch that grows: from now on its end is known."""
+        """Close the open batch. This fixes its payload, and so its end position."""
         batch = self.current
         assert batch is not None
         self._on_close(batch, batch.capacity - batch.cost)
@@ -285,7 +286,7 @@ class BatchQueue:
         self.closed_bytes += batch.end - batch.position
 
     def take(self, prev: StoredEntryId, commit: int) -> tuple[list[Entry], OpenBatch]:
-        """Seal the oldest batch onto `prev`: its entry, after a filler where one is needed."""
+        """Seal the oldest batch after `prev`. Return its entry, preceded by a filler if needed, and the batch."""
         if not self._closed:
             self.close()
         batch = self._closed.popleft()
@@ -312,20 +313,20 @@ class BatchQueue:
             control=batch.control,
             record_count=len(batch.records),
         )
-        # Positions are inside the records already: a batch sealed anywhere else would be a broken log.
+        # The records already contain their positions, so sealing the batch anywhere else would corrupt the log.
         assert (entry.index, entry.position, entry.end) == (batch.index, batch.position, batch.end), (entry.id, prev)
         assert fits(entry.position, entry.size, self._segment_bytes)
         entries.append(entry)
         return entries, batch
 
     def rebase(self, last: StoredEntryId) -> None:
-        """Continue after `last`, an entry that did not come from this queue. No batch may be waiting here."""
-        assert not self.has_work, "records of the open batch carry their positions: it cannot move"
+        """Continue after `last`, an entry that did not come from this queue. The queue must be empty."""
+        assert not self.has_work, "cannot move a batch, because its records contain their positions"
         self._index, self._end = last.index, last.end
 
 
 class Term:
-    """One leadership: what the leader decides with, and the batches that are not taken yet."""
+    """One term as leader: the leader's view, and the batches that are not taken yet."""
 
     def __init__(
         self,
@@ -340,7 +341,7 @@ class Term:
         lineage_tag: int,
         segment_bytes: int,
     ) -> None:
-        """Entries follow `last`."""
+        """Start a term whose entries follow `last`."""
         self.term = term
         self.view = view
         self.commits = commits
@@ -358,7 +359,7 @@ class Term:
         self._owner = owner
 
     def now(self) -> int:
-        """Log time: the wall clock, never less than what was used before."""
+        """Return the log time: the wall clock, but no less than any earlier log time."""
         view = self.view
         now = self._clock.wall_ms()
         if now > view.log_time:
@@ -366,21 +367,21 @@ class Term:
         return view.log_time
 
     def reserve(self, size: int, count: int) -> OpenBatch:
-        """The batch that takes a request of `size` bytes and `count` records. Raises `Refused` or `Overloaded`."""
+        """Return a batch with capacity for `size` bytes and `count` records. Raises `Refused` or `Overloaded`."""
         batches, owner = self.batches, self._owner
-        # Not asked for each message of the only batch: what is in flight moves with the batches.
+        # Skip the check while only one batch is open: the amount in flight changes per batch, not per message.
         asks = batches.current is None or batches.closed_bytes
         if asks and (batches.closed_bytes > QUEUED_BYTES_MAX or not owner.has_capacity):
             if owner.shortage:
                 raise TooFewInSync(owner.shortage)
-            raise Overloaded("too much is waiting to be replicated")
+            raise Overloaded("the replication backlog is full")
         try:
             return batches.reserve(size, count)
         except TooLarge as problem:
             raise illegal(f"too large for one entry: {problem}") from None
 
     def add_ops(self, batch: OpenBatch, ops: Sequence[Op], encoded: Sequence[bytes]) -> None:
-        """Put ops into a batch that has room for them."""
+        """Add ops to a batch in which capacity was reserved for them."""
         self.now()
         for op, raw in zip(ops, encoded, strict=True):
             notify_all(self.commits.overtaken_by(op))
@@ -394,7 +395,7 @@ class Term:
         self._owner.wake()
 
     def _closing(self, batch: OpenBatch, capacity_bytes: int) -> None:
-        """Consumer offsets that are pending travel along."""
+        """Add the pending consumer offsets to a batch that is closing."""
         op, waiting = self.commits.take(capacity_bytes)
         if op:
             batch.add_op(op)
@@ -402,24 +403,24 @@ class Term:
 
 
 class PendingBatches:
-    """The `Batches` of one replica: its entries that are on their way, in the order in which they were taken."""
+    """The `Batches` of one replica: its entries in flight, in the order in which they were taken."""
 
     def __init__(self, state: GroupState, clock: Clock, put_times: PutTimes) -> None:
         self.term: Term | None = None
-        """Where the next ones come from."""
+        """The current term, which supplies new batches."""
         self._state = state
         self._clock = clock
         self._put_times = put_times
         self._taken: deque[OpenBatch] = deque()
         self._settled: deque[OpenBatch] = deque()
-        """Surely stored, and not applied here yet."""
+        """Batches that are known to be stored, but not yet applied on this replica."""
 
     @property
     def unsettled(self) -> bool:
         return bool(self._taken)
 
     def of_term(self, term: int) -> Iterator[OpenBatch]:
-        """What was taken in a term, the oldest first."""
+        """Yield the batches that were taken in a term, oldest first."""
         for batch in (*self._settled, *self._taken):
             if batch.term == term:
                 yield batch
@@ -434,7 +435,7 @@ class PendingBatches:
 
     def take(self, prev: StoredEntryId, commit: int, now_s: float, *, short: bool) -> Sequence[Entry]:
         term = self.term
-        assert term is not None, "there is work"
+        assert term is not None, "take() requires has_work()"
         if not term.batches.has_work:
             term.batches.reserve(ROW_BYTES * min(len(term.commits), ROWS_MAX), 0)
         entries, batch = term.batches.take(prev, commit)
@@ -449,7 +450,7 @@ class PendingBatches:
         replies.flush()
 
     def notify(self, batch: OpenBatch, outcome: WriteOutcome, replies: Replies) -> None:
-        """Answer everybody who waits to hear that the batch is stored, or that it is not."""
+        """Send the outcome of a batch to its waiting requests and callbacks."""
         now = self._clock.wall_ms()
         responses, batch.responses = batch.responses, []
         if outcome.result is EntryFate.OK:
@@ -473,7 +474,7 @@ class PendingBatches:
             callback(outcome, replies)
 
     def applied(self, index: int) -> None:
-        """Entries up to `index` are applied."""
+        """Run the `when_applied` callbacks of entries up to `index`."""
         settled = self._settled
         if not settled:
             return

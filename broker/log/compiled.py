@@ -1,4 +1,4 @@
-"""The compiled module (`fast_path.pyx`), where it is installed, and the limits of what it handles."""
+"""The optional compiled module (`fast_path.pyx`), and the limits of what it handles."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ else:
 __all__ = ["PLAIN", "STAMP_MAX", "V4_BYTES", "listed_elements", "make_run"]
 
 V4_BYTES: Final = 8
-"""A host with an IPv4 address, as records store it."""
+"""Size of an IPv4 address and port in a record."""
 STAMP_MAX: Final = 600
-"""Plain sends leave room for so much, and for an id."""
+"""The longest stamp for which plain sends leave space, in addition to an id."""
 
 
 def listed_elements(elements: Elements) -> Sequence[BatchElement]:

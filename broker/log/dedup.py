@@ -1,24 +1,24 @@
-"""Deduplication: is this send a repeat of one that is in the log, or on its way there?
+"""Deduplication: detect a send that duplicates a message that is in the log or in flight.
 
-There are two ways to know. trimq's own client numbers its sends: `broker.metadata.producers.judge` decides by the
-number alone. Other clients' messages are known by their unique id: the id window finds a *suspect*,
-`broker.log.resends` says whether its client can still want to send it again, and this module whether the
-suspect's record really is the same message: a hash of 64 bits proves nothing, and an application may send one `Message`
-object again with another body.
+There are two mechanisms. trimq's client numbers its sends, and `broker.metadata.producers.validate` decides by the
+sequence number alone. Other clients' messages are identified by their unique id. The id window finds a *suspect*,
+`broker.log.resends` decides whether its client may still be retrying it, and this module checks that the suspect's
+record really is the same message. That check is needed because a 64-bit hash proves nothing, and an application may
+send the same `Message` object again with a different body.
 
-Compared are topic, body, properties, flag and reconsume count. Not compared is what a client sets anew for each
-attempt: born time, queue, host.
+The comparison covers topic, body, properties, flag and reconsume count. It ignores the fields that a client sets for
+each attempt: born time, queue and host.
 
-**Look-ups** (`Lookups`) are for sends that need the disk before they can be judged: one task, one send after the other.
+**Lookups** (`Lookups`) handle sends that cannot be checked without reading from disk. One task processes them in order.
 There are two kinds:
 
-- A *suspect*: a foreign client's id was found in the window, but the record it points to is not in memory.
-- `again=1`: the application sends a message anew whose outcome it never learnt, so its id is looked up in the key index
-  from the id's own time on. The index holds what is applied, so the search first waits until everything in flight when
-  it began is applied too.
+- A *suspect*: the id of an unnumbered send is in the window, but the record that it points to is not in memory.
+- `again=1`: the application resends a message whose outcome was unknown, so its id is looked up in the key index,
+  starting at the time encoded in the id. The index holds only applied entries, so the lookup first waits until
+  everything that was in flight when it started is applied.
 
-While a numbered send (`pid`) waits here, later sends of that producer queue up after it: they would only be refused as
-out of sequence.
+While a numbered send (`pid`) waits for a lookup, later sends of that producer queue up after it. Otherwise they would
+be rejected as out of sequence.
 """
 
 from __future__ import annotations
@@ -64,35 +64,35 @@ __all__ = [
 
 JOBS_MAX: Final = 4096
 HELD_MAX: Final = 256
-"""Requests of one producer that may wait for its lookup: trimq's client has at most 64 unsettled."""
+"""Limit on a producer's requests that wait for its lookup. trimq's client has at most 64 in flight."""
 _CLOCK_SLACK_MS: Final = 86_400_000
-"""An id carries its client's time, the index that of the leader at that time: the clocks may differ by this much."""
+"""Allowed clock skew between the client's time in an id and the leader's time in the index."""
 _ANY_TIME_MS: Final = 1 << 62
 _MATCHES_MAX: Final = 64
 
 
 class Ids(Protocol):
-    """Makes unique ids, 32 hex digits each (`trimq.message.ids.IdSource`)."""
+    """A source of unique ids of 32 hex digits each (`trimq.message.ids.IdSource`)."""
 
     def new_id(self) -> str:
-        """One that was never given before."""
+        """Return an id that was never returned before."""
         ...
 
     def new_ids(self, count: int) -> list[str]:
-        """So many of them."""
+        """Return `count` new ids."""
         ...
 
 
 class KeyLookup(Protocol):
-    """What the admission asks the key index (the store's)."""
+    """The part of the store's key index that admission uses."""
 
     async def lookup(self, tid: int, key: bytes, begin_ms: int, end_ms: int, limit: int) -> Sequence[int]:
-        """Positions of records that may have this key, stored between the two times."""
+        """Return the positions of records stored between the two times that may have this key."""
         ...
 
 
 class StoredAt(NamedTuple):
-    """Where a message is stored. Queue offset −1: its record has expired."""
+    """The location of a stored message. A queue offset of −1 means that its record has expired."""
 
     queue_id: int
     queue_offset: int
@@ -102,7 +102,7 @@ class StoredAt(NamedTuple):
 def resembling(
     raw: Buffer, *, topic: bytes, body: Buffer, properties: bytes, flag: int, reconsume_times: int
 ) -> Record | None:
-    """The record in `raw` when it is the message that is being sent."""
+    """Return the record in `raw` if it matches the message being sent, else None."""
     try:
         record = unpack_record(raw, check_body=False)
     except RecordError:
@@ -118,15 +118,16 @@ def resembling(
 
 
 def _lasting(properties: bytes) -> set[bytes]:
-    """Without what the broker decides anew for each attempt: a repeated delayed or half message is still the same.
+    """Return the properties as a set, without those that the broker sets for each attempt.
 
-    Go's client writes them in another order each time, and Java 4.9 without a separator after the last.
+    This makes a retry of a delayed or half message compare equal. A set is needed because Go's client writes properties
+    in a different order each time, and Java 4.9 omits the last separator.
     """
     return set(without(properties, b"REAL_QID", b"TIMER_OUT_MS", *STAMPS).split(b"\x02")) - {b""}
 
 
 def same_id(raw: Buffer, topic: bytes, uniq_key: bytes) -> Record | None:
-    """The record in `raw` when it is this topic's message with this id: what the key index found by hash alone."""
+    """Return the record in `raw` if it has this topic and id. The key index matches by hash alone."""
     try:
         record = unpack_record(raw, check_body=False)
     except RecordError:
@@ -135,43 +136,43 @@ def same_id(raw: Buffer, topic: bytes, uniq_key: bytes) -> Record | None:
 
 
 def place_of(raw: Buffer) -> StoredAt:
-    """Where a record says that it lies."""
+    """Return the location that is stored in a record."""
     record = unpack_record(raw, check_body=False)
     return StoredAt(record.queue_id, record.queue_offset, record.position)
 
 
 def stamps(region: str, cluster: str, *, trace_on: bool) -> bytes:
-    """What every message of a client is stored with, as RocketMQ's consumers and tools read it."""
+    """Return the properties added to every client message, which RocketMQ's consumers and tools read."""
     values = (region, "true" if trace_on else "false", cluster)
     return format_properties({name.decode(): value for name, value in zip(STAMPS, values, strict=True)}).encode()
 
 
 def stamped(properties: bytes, stamp: bytes) -> bytes:
-    """`properties` with the stamp after them; unchanged when there is no room for it."""
+    """Return `properties` with the stamp appended, or unchanged if the result would be too long."""
     between = b"\x02" if properties and not properties.endswith(b"\x02") and stamp else b""
     longer = b"".join((properties, between, stamp))
     return longer if len(longer) <= MAX_BYTES else properties
 
 
 def identified(properties: bytes, new_id: str) -> bytes:
-    """`properties` with a unique id of ours, for clients that set none; unchanged when there is no room for one."""
+    """Return `properties` with a broker-assigned unique id, or unchanged if the result would be too long."""
     longer = append(properties, UNIQ_KEY, new_id.encode())
     return longer if len(longer) <= MAX_BYTES else properties
 
 
 @dataclass(slots=True)
 class PendingSend:
-    """A send that is not judged yet."""
+    """A send that has not been checked for duplicates yet."""
 
     head: PutMessage
     elements: Elements
-    """One for a plain message."""
+    """A single element unless the send is a batch."""
     response: Response | None
 
 
 @dataclass(slots=True)
 class Job:
-    """What has to be found out about a send."""
+    """The lookup for one send, and its results."""
 
     send: PendingSend
     term: Term
@@ -179,17 +180,17 @@ class Job:
     """Unique id of each element."""
     tid: int
     suspects: Sequence[int] = ()
-    """Positions of records to read, for a foreign client's send; empty for `again`."""
+    """Positions of the records to read for an unnumbered send. Empty for `again`."""
     records: dict[int, bytes | None] = field(default_factory=dict)
-    """Position → the record, None when it has expired."""
+    """Position → the record, or None if it has expired."""
     places: dict[int, StoredAt] = field(default_factory=dict)
-    """Element number → where its first copy lies (`again`)."""
+    """Element number → location of its first copy (for `again`)."""
     failed: bool = False
-    """A record could not be read (disk, damage under repair): nothing can be said, so nothing may be stored."""
+    """A record was unreadable (disk error, or corruption under repair). The send is undecided, so it is not stored."""
 
 
 class Lookups:
-    """The queue of jobs, and the requests that wait for them."""
+    """The queue of lookups, and the requests that wait for them."""
 
     def __init__(
         self,
@@ -212,27 +213,27 @@ class Lookups:
         return len(self._jobs) + sum(len(held) for held in self._held.values())
 
     def holds(self, pid: int) -> bool:
-        """Does a send of this producer wait here? Then hold the next one as well."""
+        """Return whether a send of this producer is waiting here. If so, its next send must be held too."""
         return pid in self._held
 
     def hold(self, pid: int, send: PendingSend) -> None:
-        """Hold a send until the earlier one of its producer has been looked up. Raises `Overloaded`."""
+        """Hold a send until its producer's earlier send has been looked up. Raises `Overloaded`."""
         held = self._held[pid]
         if len(held) >= HELD_MAX:
-            raise Overloaded(f"{HELD_MAX} requests wait behind one lookup")
+            raise Overloaded(f"{HELD_MAX} requests of this producer are already waiting for a duplicate lookup")
         held.append(send)
 
     def add(self, job: Job) -> None:
-        """Look this up. Raises `Overloaded`."""
+        """Queue a lookup. Raises `Overloaded`."""
         if len(self._jobs) >= JOBS_MAX:
-            raise Overloaded(f"{JOBS_MAX} lookups wait")
+            raise Overloaded(f"{JOBS_MAX} duplicate lookups are already queued")
         self._jobs.append(job)
         if job.send.head.sequence is not None:
             self._held.setdefault(job.send.head.sequence[0], deque())
         self._wake.set()
 
     def drop(self) -> list[PendingSend]:
-        """Leadership is over: everything that waits, in order of arrival per producer."""
+        """Remove and return all waiting sends, in each producer's order of arrival. Called when the term ends."""
         sends = [job.send for job in self._jobs]
         sends += [send for held in self._held.values() for send in held]
         self._jobs.clear()
@@ -240,7 +241,7 @@ class Lookups:
         return sends
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Process lookups until cancelled."""
         while True:
             while self._jobs:
                 job = self._jobs[0]
@@ -255,7 +256,7 @@ class Lookups:
         self._finish(job)
         sequence = job.send.head.sequence
         if sequence is not None:
-            # One of those held may need a lookup itself: then the rest waits for that one.
+            # A held send may need a lookup itself. The remaining sends then wait for that lookup.
             for send in self._held.pop(sequence[0], ()):
                 self._readmit(send)
 
@@ -284,10 +285,10 @@ class Lookups:
         return None
 
     async def _read(self, position: int) -> bytes | None:
-        """The record at `position`; None when it has expired."""
+        """Return the record at `position`, or None if it has expired."""
         if position < self._log.first_position:
             return None
         try:
             return await self._log.read_record(position)
         except LookupError:
-            return None  # retention was faster
+            return None  # deleted by retention during the read

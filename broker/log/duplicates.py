@@ -1,6 +1,6 @@
-"""Sends that may be stored already: finds their first copies, responds for those, and hands the rest back to `Sends`.
+"""Handling of possible duplicates: find their first copies, respond for those, and return the rest to `Sends`.
 
-`broker.log.dedup` explains how a duplicate is recognised, and reads the records that this needs.
+`broker.log.dedup` explains how a duplicate is recognised, and reads the records needed for that.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ _QUERY_WAIT_MAX_MS: Final = 2_000
 """While a send waits for receipts, another attempt may be stored, whose receipt is then needed too."""
 
 PutAll = Callable[[Term, PutMessage, "Elements", Response | None, Sequence[int | None], Mapping[int, StoredAt]], None]
-"""`Sends._put_all`."""
+"""The type of `Sends._put_all`."""
 
 
 class Duplicates:
@@ -76,8 +76,7 @@ class Duplicates:
         put_elements: Callable[[PutMessage, Elements, Response | None], None],
     ) -> None:
         self.on_same_id: Callable[[int, int], None] = _nobody_counts
-        """Called for sends whose unique id was stored recently: how many messages were not stored again, how many
-        were."""
+        """Called for sends with a recently stored unique id, with the numbers of messages deduplicated and stored."""
         self._leader_term = leader_term
         self._state = leader_term.state
         self._statistics = leader_term.statistics
@@ -90,9 +89,9 @@ class Duplicates:
         leader_term.on_end.append(self._abandon)
 
     def identified(self, head: PutMessage, elements: Elements) -> tuple[Elements, list[int | None]]:
-        """The messages with an id of ours where they have none, and the id key of each.
+        """Return the messages, with a broker-assigned id added where one is missing, and the id key of each.
 
-        None for new ids: no other message has one, so there is nothing to look up.
+        The key is None for a newly assigned id: no other message has it, so there is nothing to look up.
         """
         if isinstance(elements, PLAIN):
             if not self._state.id_window.enabled:
@@ -112,9 +111,8 @@ class Duplicates:
         return listed, keys
 
     def new_keys(self, term: Term, keys: list[int | None]) -> list[int | None]:
-        """The id keys before the first that is in the window, or that came before it among these: `keys` itself when
-        all are new."""
-        if len(keys) > 1:  # nearly always all are new, which sets tell at once
+        """Return the id keys before the first that is in the window or occurs twice, or `keys` itself if all are new."""
+        if len(keys) > 1:  # fast path: nearly always all are new, which set operations show quickly
             distinct = {*keys} - {None}
             if len(distinct) + keys.count(None) == len(keys) and not term.view.has_any_id(distinct):
                 return keys
@@ -138,15 +136,15 @@ class Duplicates:
         reports: Sequence[Mapping[Query, int]] = (),
         arrived_ms: int | None = None,
     ) -> None:
-        """Some of these ids were seen shortly before: store what is a message of its own, and answer for the rest.
+        """Handle a send with recently seen ids: store its new messages and deduplicate the rest.
 
-        `known`: records that were read from disk for it. `reports`: the results of its queries to other replicas, for
-        which it has waited since `arrived_ms`.
+        `known` holds the records that were read from disk for this send. `reports` holds the results of its queries to
+        other replicas, for which it has waited since `arrived_ms`.
         """
         now_ms, source = self._leader_term.clock.wall_ms(), self._leader_term.owner.receipts
         arrived_ms = now_ms if arrived_ms is None else arrived_ms
         resend = None
-        if response is not None and not response.oneway:  # a client that waits for no answer never repeats
+        if response is not None and not response.oneway:  # a oneway send is never retried
             receipts = {query: receipt for report in reports for query, receipt in report.items()}
             resend = Resend((head.born_host, head.born_ms), response.reply, arrived_ms, source.log, receipts)
         places: dict[int, StoredAt] = {}
@@ -217,10 +215,11 @@ class Duplicates:
         known: Mapping[int, bytes | None],
         unread: list[int],
     ) -> tuple[StoredAt, bool] | None:
-        """Where this very message is stored already, if its client cannot know that; and whether a retry overtook it.
+        """Find a stored copy of this message whose acknowledgement the client cannot have received.
 
-        Clients send again in order, some of them to another queue: the same queue decides, then the order. None: it is
-        a message of its own, or records have to be read first; these are added to `unread`.
+        Returns its location, and whether this send was overtaken by its own retry. Clients retry in order, but some
+        switch queues, so a copy in the same queue is preferred, and then the oldest. Returns None if the message is
+        new, or if records must be read first. Their positions are added to `unread`.
         """
         found: list[tuple[StoredAt, bool]] = []
         for suspect in suspects:
@@ -231,7 +230,7 @@ class Duplicates:
             if raw is None:
                 if position not in known:
                     unread.append(position)
-                continue  # expired: nothing proves that it was the same
+                continue  # without the record, there is no proof that it is the same message
             record = resembling(
                 raw,
                 topic=head.topic,
@@ -249,24 +248,26 @@ class Duplicates:
         return next(same_queue, found[0] if found else None)
 
     def out_of_order(self, result: SequenceResult, first: int, expected: int) -> Refused:
-        """A numbered send that is neither its producer's next nor known."""
+        """Return the error for a numbered send that is neither its producer's next nor a known duplicate."""
         ext = {"next": str(expected)}
         if result is SequenceResult.STALE:
             self._statistics.stale += 1
             return Refused(
                 ResponseCode.STALE_SEQUENCE,
-                f"sequence {first} was declared settled; next is {expected}: not stored",
+                f"not stored: sequence {first} was already declared settled; the next sequence is {expected}",
                 ext,
             )
         self._statistics.out_of_sequence += 1
         return Refused(
-            ResponseCode.OUT_OF_SEQUENCE, f"sequence {first} came before {expected}: not stored, resend in order", ext
+            ResponseCode.OUT_OF_SEQUENCE,
+            f"not stored: sequence {first} arrived before {expected}; resend in order",
+            ext,
         )
 
     def respond_to_duplicate(
         self, state: ProducerState | None, req: PutMessage, count: int, response: Response | None
     ) -> None:
-        """A numbered send that is stored, or on its way: answer as the first time."""
+        """Repeat the original response for a numbered send that is already stored or in flight."""
         assert req.sequence is not None
         run = None if state is None else find_run(state, req.sequence[2], count)
         assert run is not None
@@ -274,7 +275,7 @@ class Duplicates:
         self.respond_stored(req, self._places_of(run), response)
 
     def _places_of(self, run: SequenceRun) -> list[StoredAt]:
-        """Where the messages of a run are."""
+        """Return the locations of a run's messages."""
         expired = run.position < self._leader_term.log.first_position
         return [
             StoredAt(run.queue_id, -1 if expired else run.queue_offset + number, position)
@@ -282,13 +283,13 @@ class Duplicates:
         ]
 
     def located(self, head: PutMessage, places: Sequence[Placed]) -> Sequence[Placed]:
-        """Where earlier copies of a send lie, as clients number queues and offsets."""
+        """Translate the locations of a send's earlier copies to the queue numbers and offsets that clients see."""
         topic = self._leader_term.leading.view.topic(head.topic)
         found = places if topic is None else topic.located(places)
         return [(head.queue_id if number < 0 else number, offset, position) for number, offset, position in found]
 
     def respond_stored(self, req: PutMessage, places: Sequence[StoredAt], response: Response | None) -> None:
-        """The answer to a send all of whose messages are stored already: the first one's, when that is committed."""
+        """Respond to a send whose messages are all stored already, as soon as they are committed."""
         if response is None or response.oneway:
             return
         frame = self._responses.stored(response, self.located(req, places), req, duplicate=True)
@@ -302,14 +303,14 @@ class Duplicates:
         first: int,
         response: Response | None,
     ) -> None:
-        """They are stored, or on their way: the first answer again, when that is committed."""
+        """Repeat the original response for an atomic send that is stored or in flight, once it is committed."""
         places: list[Placed] = []
         for size in sizes:
             run = None if state is None else find_run(state, first + len(places), size)
             if run is None:
                 raise Refused(
                     ResponseCode.STALE_SEQUENCE,
-                    "other messages were stored under these sequences",
+                    "different messages were already stored with these sequence numbers",
                     {"next": str(first)},
                 )
             places += self.located(reqs[len(places)], self._places_of(run))
@@ -326,7 +327,7 @@ class Duplicates:
         if req.sequence is None and group not in self._logged_groups and len(self._logged_groups) < _LOGGED_GROUPS_MAX:
             self._logged_groups.add(group)
             log.info(
-                "a repeated message was not stored again (same unique id, same content); said once per producer group",
+                "dropped a duplicate message (same unique id and content); logged once per producer group",
                 extra={"producer_group": group, "topic": req.topic.decode(errors="replace")},
             )
 
@@ -335,7 +336,7 @@ class Duplicates:
         if term is None or term is not job.term:
             self._respond_late(send, None)
         elif job.failed:
-            self._respond_late(send, Overloaded("the log could not be read"))
+            self._respond_late(send, Overloaded("cannot read the log to check for a duplicate"))
         else:
             self._late(send, lambda: self._finish_lookup(term, job))
 
@@ -347,7 +348,7 @@ class Duplicates:
             self.find_duplicate(term, head, listed_elements(elements), send.response, keys, job.records)
             return
         assert head.sequence is not None
-        # Found in part (a batch): the rest is stored as a foreign client's would be, known by its ids.
+        # If only part of a batch was found, the rest is stored like an unnumbered send and tracked by its ids.
         part = 0 < len(job.places) < len(send.elements)
         keys = [
             id_key(head.topic, uniq, head.reconsume_times) if part and uniq and self._state.id_window.enabled else None
@@ -359,7 +360,7 @@ class Duplicates:
         self._late(send, lambda: self._put_elements(send.head, send.elements, send.response))
 
     def _late(self, send: PendingSend, admit: Callable[[], None]) -> None:
-        """Admit a send whose caller is gone: what would have been raised becomes its answer."""
+        """Admit a send after its original call has returned. Errors are sent as its response instead of raised."""
         try:
             admit()
         except (Refused, Overloaded) as problem:
@@ -382,7 +383,7 @@ class Duplicates:
         response.reply.send(frame)
 
     def _abandon(self) -> None:
-        """The term is over: what was not judged yet is surely not stored."""
+        """Fail the sends that wait for a lookup when the term ends. They are definitely not stored."""
         for send in self.lookups.drop():
             self._respond_late(send, None)
 

@@ -1,4 +1,4 @@
-"""Plain sends, where they are compiled (`fast_path.pyx`)."""
+"""Type stubs for the compiled send path (`fast_path.pyx`)."""
 
 from collections.abc import Callable, Sequence
 from typing import final
@@ -7,7 +7,7 @@ from broker.log.requests import PutMessage
 
 @final
 class SendRun:
-    """The plain sends at the beginning of a list of frames."""
+    """The plain sends at the start of a list of frames."""
 
     def __new__(cls, frames: Sequence[bytes], first: int, most: int, body_max: int, stamp: bytes = ...) -> SendRun: ...
     @property
@@ -56,7 +56,7 @@ class SendRun:
 
 @final
 class RecordBatch:
-    """The elements of a batch's body; none when they are not all plain."""
+    """The elements of a batch's body. Empty unless all of them are plain."""
 
     def __new__(cls, raw: bytes, numbered: bool, stamp: bytes = ...) -> RecordBatch: ...
     def __len__(self) -> int: ...

@@ -1,15 +1,16 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
-"""A run of plain sends, compiled: from the frames of one read to records and answers without an object per message.
+"""The compiled send path: turns the frames of one read into records and responses, without an object per message.
 
-*Plain* is a send of one message (code 310) as clients write it: a compact JSON header or a binary one, ASCII except
-for the properties, every field once and in its expected form, no property that makes the message special. What is not
-is left to the decoders, which give the same answer or say what is wrong: the run ends before it. `broker.log.sends`
-judges all of them; what it stores and answers for a send that comes by itself is what a run must equal.
+A *plain* send is a single message (code 310) in the form that clients normally write: a compact JSON or binary header,
+ASCII except for the properties, every field once and in its expected form, and no property that makes the message
+special. A *run* of plain sends ends before any other frame. That frame is left to the regular decoders, which produce
+the same response or report the error. `broker.log.sends` validates all sends, and a run must store and respond exactly
+as that module does for a single send.
 
-A run may instead consist of *special* sends: delayed, timed or half messages. The produce pipeline rewrites each of them
-(`SendRun.specials`, `SendRun.divert`), and they are packed and answered like plain ones.
+A run may instead consist of *special* sends: delayed, timed or half messages. The produce pipeline rewrites each of
+them (`SendRun.specials`, `SendRun.divert`), and they are then packed and acknowledged like plain ones.
 
-Every length is checked before it is followed.
+Every length is bounds-checked before it is used.
 """
 
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize, PyBytes_GET_SIZE
@@ -30,26 +31,26 @@ cdef extern from "string.h" nogil:
     void* memmem(const void* haystack, size_t size, const void* needle, size_t length)
 
 cdef enum:
-    FIXED = 88              # of a record, up to and including the body length
-    LEAST = 91              # no body, topic or properties
+    FIXED = 88              # size of a record up to and including the body length
+    LEAST = 91              # size of a record with empty body, topic and properties
     MAGIC = 0xDAA320A7
     HOSTS_V6 = 0x30
     TOPIC_MAX = 127
-    PROPERTIES_MAX = 32000  # room for an id and a stamp, below what a record holds
+    PROPERTIES_MAX = 32000  # below a record's limit, to leave space for an id and a stamp
     ID_DIGITS = 32
     OWN_ID = 42             # UNIQ_KEY, two separators, the id
     STAMP_MAX = 600
-    WORDS_MAX = 32          # of a table of property names
+    WORDS_MAX = 32          # capacity of a table of property names
     ONEWAY = 2
     CODE = 310
     BINARY = 1              # the serialize type; 0 is JSON
-    BINARY_FIXED = 21       # of a binary header without a remark, up to its pairs
+    BINARY_FIXED = 21       # size of a binary header without a remark, up to its pairs
 
 cdef struct Slice:
     const uint8_t* at
     Py_ssize_t size
 
-cdef struct Text:           # what a message brings, and how many bytes are added to its properties
+cdef struct Text:           # a message's content, and the number of bytes added to its properties
     const uint8_t* body
     const uint8_t* properties
     const uint8_t* unique
@@ -72,7 +73,7 @@ cdef struct Send:
     int32_t epoch
     int32_t topic
     int32_t queue_id
-    int32_t named_topic     # as the client sent them; the two above change when it is diverted
+    int32_t named_topic     # as sent by the client; diverting changes only the two above
     int32_t named_queue
     int32_t sys_flag
     int32_t reconsume_times
@@ -80,17 +81,17 @@ cdef struct Send:
     bint oneway
     bint numbered
 
-cdef struct Fields:         # of the header that is being read
+cdef struct Fields:         # the fields of the header being parsed
     Slice topic
     Value properties
-    uint32_t letters        # a bit for each of a to n that was seen
-    uint32_t sequenced      # and for each of pid, pe, ps, pf
+    uint32_t letters        # one bit for each of the fields a to n that was seen
+    uint32_t sequenced      # the same for pid, pe, ps, pf
 
 
 # -- values of fields -------------------------------------------------------------------------------------------------
 
 cdef bint _number(const Value* value, int64_t least, int64_t most, int64_t* number) noexcept nogil:
-    """A decimal number of at most 18 digits, between the two limits."""
+    """Parse a decimal number of at most 18 digits. Return False unless it is valid and within the limits."""
     cdef const uint8_t* at = value.at
     cdef Py_ssize_t left = value.size
     cdef int64_t found = 0
@@ -135,7 +136,7 @@ cdef inline bint _boolean(const Value* value) noexcept nogil:
 
 
 cdef Py_ssize_t _unescaped(const Value* value, uint8_t* to) noexcept nogil:
-    """Writes the text of a string; its size, or -1 for a bad escape."""
+    """Write the unescaped text of a string to `to`. Return its size, or -1 for an invalid escape."""
     cdef uint8_t* end
     if not value.escaped:
         memcpy(to, value.at, value.size)
@@ -162,7 +163,7 @@ cdef bint _is_utf8(const uint8_t* at, Py_ssize_t size) except -1:
 
 
 cdef Py_ssize_t _point_to(tuple words, Slice* slices) except -1:
-    """Returns how many there are. The caller keeps `words`."""
+    """Point `slices` at `words` and return their number. The caller must keep `words` alive."""
     if len(words) > WORDS_MAX:
         raise ValueError("too many property names")
     for number, word in enumerate(words):
@@ -176,7 +177,7 @@ cdef Py_ssize_t _marks_count = _point_to(_names, _marks), _specials_count = _poi
 
 
 cdef bint _marked(const uint8_t* raw, Py_ssize_t size) noexcept nogil:
-    """Whether one of the properties is a broker's mark, which has to go."""
+    """Return whether the properties contain a broker's mark, which must be removed."""
     cdef const uint8_t* end = raw + size
     cdef const uint8_t* stop
     cdef Py_ssize_t each
@@ -193,7 +194,7 @@ cdef bint _marked(const uint8_t* raw, Py_ssize_t size) noexcept nogil:
 
 
 cdef bint _special(const uint8_t* raw, Py_ssize_t size) noexcept nogil:
-    """Whether the properties may say that this is no ordinary message."""
+    """Return whether the properties may make this a special message."""
     cdef Py_ssize_t each
     for each in range(_specials_count):
         if memmem(raw, size, _specials[each].at, _specials[each].size) != NULL:
@@ -204,9 +205,9 @@ cdef bint _special(const uint8_t* raw, Py_ssize_t size) noexcept nogil:
 # -- messages and their records ---------------------------------------------------------------------------------------
 
 cdef void _find_unique(Text* text, bint numbered, Py_ssize_t stamp_size) noexcept nogil:
-    """UNIQ_KEY of the properties: the last that is not empty counts. Agrees with `properties.get`.
+    """Find UNIQ_KEY in the properties. The last non-empty value wins, as in `properties.get`.
 
-    Where there is none and the producer does not number, the message needs an id of the broker's.
+    If there is none and the send is not numbered, the message needs a broker-assigned id.
     """
     cdef const uint8_t* raw = text.properties
     cdef const uint8_t* end = raw + text.properties_size
@@ -243,7 +244,7 @@ cdef struct Head:
 
 
 cdef bytes _record(const Text* text, const Head* head, own_id):
-    """A message as `trimq.message.record.pack_record` writes it. `own_id`: where it has none."""
+    """Pack a message as `trimq.message.record.pack_record` does. `own_id` is used if it needs an id."""
     cdef Py_ssize_t properties_size = text.properties_size + text.added
     cdef Py_ssize_t size = LEAST + head.topic_size + text.body_size + properties_size, digits = 0
     cdef bytes body = PyBytes_FromStringAndSize(<const char*>text.body, text.body_size)
@@ -281,7 +282,7 @@ cdef bytes _record(const Text* text, const Head* head, own_id):
     if text.needs_id:
         own = PyUnicode_AsUTF8AndSize(own_id, &digits)
         if digits != ID_DIGITS:
-            raise ValueError("an id of another length")
+            raise ValueError("a unique id must have 32 digits")
         memcpy(at, b"UNIQ_KEY\x01", 9)
         memcpy(at + 9, own, ID_DIGITS)
         at[9 + ID_DIGITS] = 2
@@ -291,9 +292,9 @@ cdef bytes _record(const Text* text, const Head* head, own_id):
 
 
 cdef int _begin(Head* head, bytes born_host, int64_t store_ms, bytes store_host, bytes stamp) except -1:
-    """What the records of one call have in common; `head` points into hosts and stamp."""
+    """Set the fields that all records of one call share. `head` borrows pointers to the hosts and the stamp."""
     if PyBytes_GET_SIZE(born_host) != 8 or PyBytes_GET_SIZE(store_host) != 8:
-        raise ValueError("a plain send has hosts of 8 bytes")
+        raise ValueError("the hosts of a plain send must be 8 bytes long")
     head.born_host = <const uint8_t*>PyBytes_AS_STRING(born_host)
     head.store_host = <const uint8_t*>PyBytes_AS_STRING(store_host)
     head.store_ms = store_ms
@@ -303,14 +304,14 @@ cdef int _begin(Head* head, bytes born_host, int64_t store_ms, bytes store_host,
 
 cdef Py_ssize_t _stamp_size(bytes stamp) except -1:
     if PyBytes_GET_SIZE(stamp) > STAMP_MAX:
-        raise ValueError("a plain send has a stamp of at most 600 bytes")
+        raise ValueError("the stamp of a plain send must be at most 600 bytes long")
     return PyBytes_GET_SIZE(stamp)
 
 
 cdef int _at_topic(Head* head, bytes topic) except -1:
-    """The records that follow are of this topic, into which `head` points."""
+    """Set the topic of the following records. `head` borrows a pointer to it."""
     if PyBytes_GET_SIZE(topic) > TOPIC_MAX:
-        raise ValueError("a plain send has a topic of at most 127 bytes")
+        raise ValueError("the topic of a plain send must be at most 127 bytes long")
     head.topic, head.topic_size = <const uint8_t*>PyBytes_AS_STRING(topic), PyBytes_GET_SIZE(topic)
     return 0
 
@@ -329,7 +330,7 @@ cdef inline bint _is_properties(const Value* name) noexcept nogil:
 
 
 cdef bint _field(const Value* name, const Value* value, Send* send, Fields* fields) noexcept nogil:
-    """Take one ext field; False when it is not plain."""
+    """Parse one ext field. Return False if it is not plain."""
     cdef int64_t number = 0
     cdef uint32_t bit
     cdef uint8_t letter
@@ -385,7 +386,7 @@ cdef bint _field(const Value* name, const Value* value, Send* send, Fields* fiel
             return False
     elif equals(name, b"again", 5) or equals(name, b"fwd", 3) or equals(name, b"fwdFrom", 7):
         return False
-    else:  # a field that nobody here reads, if it is in order
+    else:  # an unused field, accepted if it is well-formed
         return value.quoted or _boolean(value) or _number(value, -_I64_MOST, _I64_MOST, &number)
     if fields.sequenced & bit:
         return False
@@ -394,7 +395,7 @@ cdef bint _field(const Value* name, const Value* value, Send* send, Fields* fiel
 
 
 cdef bint _complete(Send* send, const Fields* fields) noexcept nogil:
-    """Whether a, b, e, f and g were there, and a whole sequence or none."""
+    """Return whether a, b, e, f and g are present, and either all sequence fields or none."""
     send.numbered = fields.sequenced == 15
     if fields.letters & 0b1110011 != 0b1110011:
         return False
@@ -402,7 +403,7 @@ cdef bint _complete(Send* send, const Fields* fields) noexcept nogil:
 
 
 cdef bint _binary_header(const uint8_t* at, const uint8_t* end, Send* send, Fields* fields) noexcept nogil:
-    """A whole header (`trimq.wire.header_binary`); False when it is not that of a plain send."""
+    """Parse a binary header (`trimq.wire.header_binary`). Return False unless it is that of a plain send."""
     cdef Value name, value
     cdef uint32_t flag
     if end - at < BINARY_FIXED or (<int>at[0] << 8 | at[1]) != CODE:
@@ -424,7 +425,7 @@ cdef bint _binary_header(const uint8_t* at, const uint8_t* end, Send* send, Fiel
         if not 0 <= value.size <= end - at:
             return False
         at += value.size
-        if not value.size:  # equals a missing pair
+        if not value.size:  # an empty value is treated as a missing pair
             continue
         if not _is_ascii(name.at, name.size) or not (_is_properties(&name) or _is_ascii(value.at, value.size)):
             return False
@@ -434,7 +435,7 @@ cdef bint _binary_header(const uint8_t* at, const uint8_t* end, Send* send, Fiel
 
 
 cdef const uint8_t* _json_fields(const uint8_t* at, const uint8_t* end, Send* send, Fields* fields) noexcept nogil:
-    """The ext fields, from the opening brace on; returns what follows them, NULL when they are not plain."""
+    """Parse the ext fields from the opening brace. Return a pointer past them, or NULL if they are not plain."""
     cdef Value name, value
     if at == end or at[0] != 123:
         return NULL
@@ -452,7 +453,7 @@ cdef const uint8_t* _json_fields(const uint8_t* at, const uint8_t* end, Send* se
 
 
 cdef bint _json_header(const uint8_t* at, const uint8_t* end, Send* send, Fields* fields) noexcept nogil:
-    """A whole header; False when it is not that of a plain send."""
+    """Parse a JSON header. Return False unless it is that of a plain send."""
     cdef Value name, value
     cdef int64_t number = 0
     cdef uint32_t seen = 0
@@ -518,8 +519,10 @@ cdef object _key_of(const Text* text, bytes topic, int32_t reconsume_times, care
 # -- the run ----------------------------------------------------------------------------------------------------------
 
 cdef class SendRun:
-    """The plain sends at the beginning of a list of frames, all alike in four things: the form of their headers,
-    whether their producer numbers them, whether it waits for answers, and whether they are special."""
+    """The plain sends at the start of a list of frames.
+
+    All sends of a run have the same header format, and agree in whether they are numbered, oneway and special.
+    """
 
     cdef list _frames
     cdef Send* _sends
@@ -529,21 +532,21 @@ cdef class SendRun:
     cdef readonly bint numbered
     cdef readonly int serialize
     cdef readonly bint special
-    cdef list _diverted     # new properties, which are pointed to
-    cdef list _fields       # further fields of each response
+    cdef list _diverted     # keeps the new properties alive
+    cdef list _fields       # extra fields of each response
     cdef bint _oneway
     cdef bytes _stamp
 
     def __cinit__(self, frames, Py_ssize_t first, Py_ssize_t most, Py_ssize_t body_max, bytes stamp=b""):
-        """At most `most` frames from `first` on (each without its length word); bodies of at most `body_max` bytes.
+        """Parse up to `most` frames, starting at index `first`. Frames do not include their length prefix.
 
-        `stamp`: properties that every record gets.
+        Bodies may have at most `body_max` bytes. `stamp` holds the properties that are added to every record.
         """
         cdef Py_ssize_t number, room = 0, limit
         cdef uint8_t* text
         _stamp_size(stamp)
         self._stamp = stamp
-        self._frames = list(frames[first : first + most])  # their bytes are pointed to
+        self._frames = list(frames[first : first + most])  # keeps the frames alive
         self.topics = []
         self.count = 0
         self.numbered = False
@@ -570,7 +573,7 @@ cdef class SendRun:
         PyMem_Free(self._texts)
 
     cdef uint8_t* _read(self, bytes frame, uint8_t* text, Py_ssize_t body_max) except? NULL:
-        """Read one frame; its properties are written to `text`. Returns what follows them, NULL when not plain."""
+        """Parse one frame, writing its properties to `text`. Return a pointer past them, or NULL if it is not plain."""
         cdef Send* send = &self._sends[self.count]
         cdef const uint8_t* data = <const uint8_t*>PyBytes_AS_STRING(frame)
         cdef Py_ssize_t size = PyBytes_GET_SIZE(frame), header = _header_size(frame)
@@ -610,7 +613,7 @@ cdef class SendRun:
         return text + taken
 
     cdef int32_t _topic(self, Slice* topic) except -1:
-        """The number of a topic; neighbours mostly have the same."""
+        """Return the index of a topic in `topics`, adding it if needed. Adjacent sends usually share one."""
         cdef Py_ssize_t number = len(self.topics)
         cdef bytes known
         while number:
@@ -618,13 +621,13 @@ cdef class SendRun:
             known = self.topics[number]
             if PyBytes_GET_SIZE(known) == topic.size and memcmp(PyBytes_AS_STRING(known), topic.at, topic.size) == 0:
                 return <int32_t>number
-            if len(self.topics) - number > 4:  # not found among the newest: it may stand twice
+            if len(self.topics) - number > 4:  # search only the newest; a topic may be listed twice
                 break
         self.topics.append(PyBytes_FromStringAndSize(<const char*>topic.at, topic.size))
         return <int32_t>len(self.topics) - 1
 
     def end_at_queues(self, list write_queues):
-        """The run ends before the first send to a queue that its topic does not have; one number per topic."""
+        """End the run before the first send to a nonexistent queue. `write_queues` has one count per topic."""
         cdef Py_ssize_t number
         cdef Send* send
         for number in range(self.count):
@@ -634,7 +637,7 @@ cdef class SendRun:
                 return
 
     def specials(self):
-        """Topic, queue id, properties, flags and reconsume times of each send."""
+        """Return the topic, queue id, properties, flags and reconsume count of each send."""
         cdef Py_ssize_t number
         cdef list found = []
         cdef Send* send
@@ -645,13 +648,14 @@ cdef class SendRun:
         return found
 
     def divert(self, list messages, list fields):
-        """Give the first sends the topic, queue id, properties and flags of these messages; the run ends after them.
+        """Replace topic, queue id, properties and flags of the first sends with those of `messages`, and end the run
+        there.
 
-        `fields`: for each, what its response has beside the fields of a plain one, encoded. Call it once.
+        `fields` holds the encoded extra response fields for each message. This method may be called only once.
         """
         self._check(0, len(messages))
         if self._diverted is not None or len(fields) != len(messages):
-            raise ValueError("a run is diverted once, with the fields of each response")
+            raise ValueError("a run can be diverted only once, and needs response fields for each message")
         cdef Py_ssize_t number
         cdef Send* send
         cdef Slice name
@@ -672,7 +676,7 @@ cdef class SendRun:
             self.count += 1
 
     def keys(self, careful_key):
-        """The id key of each send; None for one without a unique id. `careful_key` makes those of long ids."""
+        """Return the id key of each send, or None if it has no unique id. `careful_key` handles long ids."""
         cdef list found = [None] * self.count
         cdef Py_ssize_t number
         cdef Send* send
@@ -683,7 +687,7 @@ cdef class SendRun:
         return found
 
     def sequences(self):
-        """Producer id, epoch, sequence and floor of each send; nothing when they are not numbered."""
+        """Return the producer id, epoch, sequence and floor of each send, or an empty list if they are not numbered."""
         cdef Py_ssize_t number
         cdef list found = []
         cdef Send* send
@@ -694,7 +698,7 @@ cdef class SendRun:
         return found
 
     def without_id(self, Py_ssize_t first, Py_ssize_t end):
-        """How many of these sends get an id of the broker's."""
+        """Return the number of sends in this range that need a broker-assigned id."""
         self._check(first, end)
         cdef Py_ssize_t number, count = 0
         for number in range(first, end):
@@ -702,16 +706,16 @@ cdef class SendRun:
         return count
 
     def bytes_wanted(self, Py_ssize_t number, Py_ssize_t beside):
-        """Topic, body and properties of one send and what stands beside them."""
+        """Return the size of one send's topic, body and properties, plus the overhead `beside`."""
         self._check(number, number + 1)
         return self._sends[number].record_size - LEAST + beside
 
     def fitting(self, Py_ssize_t first, Py_ssize_t cost, Py_ssize_t limit, Py_ssize_t records, Py_ssize_t beside,
                 Py_ssize_t run_bytes):
-        """The end of what fits from `first` on into a batch of this cost and limit with room for so many records.
+        """Return the end index of the sends from `first` that fit in a batch with this `cost` and `limit`.
 
-        `beside`: upper bound of a record beside topic, body and properties. `run_bytes`: what a producer run takes;
-        room for one is wanted even where there is none.
+        At most `records` sends fit. `beside` is an upper bound on a record's size without topic, body and properties.
+        `run_bytes` is the size of a producer run. Space for one is required even if the sends are not numbered.
         """
         self._check(first, first)
         cdef Py_ssize_t number = first, size
@@ -725,15 +729,16 @@ cdef class SendRun:
 
     def pack(self, Py_ssize_t first, Py_ssize_t end, list tids, list multi_tags, list ids, list born_hosts,
              int64_t position, dict ends, next_offset, int64_t store_ms, bytes store_host):
-        """The records of these sends, back to back from `position` on, and the place of each: queue id, offset, position.
+        """Pack these sends consecutively from `position`. Return the records and each one's (queue id, offset,
+        position).
 
-        `tids` and `multi_tags`: the id of each topic, and whether it is for messages of several tags. `ids` for those
-        that have none. `born_hosts`: one for each send of the run. `ends`: queue key → next offset, filled here; where
-        it has none `next_offset` is asked.
+        `tids` and `multi_tags` give each topic's id and whether its messages may have several tags. `ids` are for the
+        sends that have none. `born_hosts` has one item for each send of the run. `ends` maps a queue key to its next
+        offset and is updated here. `next_offset` is called for the keys that it lacks.
         """
         self._check(first, end)
         if len(born_hosts) < end:
-            raise ValueError("a send without a born host")
+            raise ValueError("born_hosts must have an item for each send")
         cdef list made = [None] * (end - first), places = [None] * (end - first)
         cdef Py_ssize_t number, taken = 0
         cdef int32_t multi = MULTI_TAGS
@@ -768,9 +773,9 @@ cdef class SendRun:
 
     def responses(self, Py_ssize_t first, Py_ssize_t end, bytes before_id, bytes before_queue, bytes before_offset,
                 bytes before_opaque, bytes after):
-        """The frames that answer placed sends with success, and their opaques; nothing for oneway sends.
+        """Return the success response frames of packed sends, and their opaques. Oneway sends get none.
 
-        The five texts are the constant parts of the header (`trimq.wire.responses.send_response_parts`).
+        The five byte strings are the constant parts of the header (`trimq.wire.responses.send_response_parts`).
         """
         self._check(first, end)
         cdef Py_ssize_t most = (
@@ -819,7 +824,7 @@ cdef class SendRun:
             PyMem_Free(frames)
 
     def by_topic(self, Py_ssize_t end):
-        """Topic, count and bytes of the bodies of the sends before `end`, for neighbours of one topic together."""
+        """Return (topic, count, body bytes) for the sends before `end`, combining adjacent sends to one topic."""
         self._check(0, end)
         cdef Py_ssize_t number, first = 0, size = 0
         cdef list found = []
@@ -832,7 +837,7 @@ cdef class SendRun:
 
     cdef int _check(self, Py_ssize_t first, Py_ssize_t end) except -1:
         if not 0 <= first <= end <= self.count:
-            raise IndexError("not a part of this run")
+            raise IndexError("range is outside this run")
         return 0
 
 
@@ -842,7 +847,7 @@ cdef inline uint8_t* _add(uint8_t* to, bytes text) noexcept:
 
 
 cdef inline uint8_t* _add_sized(uint8_t* to, int64_t value) noexcept:
-    """A number as the value of a binary pair."""
+    """Write a number as the value of a binary pair."""
     cdef uint8_t* end = _decimal(to + 4, value)
     _put4(to, <uint32_t>(end - to - 4))
     return end
@@ -857,7 +862,7 @@ cdef inline uint8_t* _add_hex(uint8_t* to, uint64_t value) noexcept:
 
 
 cdef Py_ssize_t _header_size(bytes frame) except -2:
-    """Of a frame with a JSON or binary header that may be as long as it says; -1 for another."""
+    """Return the header size of a frame, or -1 unless it is a JSON or binary header with a valid length."""
     cdef const uint8_t* data = <const uint8_t*>PyBytes_AS_STRING(frame)
     cdef uint32_t word
     if PyBytes_GET_SIZE(frame) < 4 or data[0] > BINARY:
@@ -871,12 +876,12 @@ cdef Py_ssize_t _header_size(bytes frame) except -2:
 # -- a batch ----------------------------------------------------------------------------------------------------------
 
 cdef enum:
-    ELEMENT = 22            # of an element beside body and properties
+    ELEMENT = 22            # size of an element without body and properties
     ELEMENT_FIXED = 20      # up to and including the body length
 
 
 cdef class RecordBatch:
-    """The elements of a batch's body (`trimq.message.batch`); none when they are not all plain."""
+    """The elements of a batch's body (`trimq.message.batch`). Empty unless all of them are plain."""
 
     cdef readonly bytes raw
     cdef Text* _texts
@@ -886,13 +891,13 @@ cdef class RecordBatch:
     cdef bytes _stamp
 
     def __cinit__(self, bytes raw, bint numbered, bytes stamp=b""):
-        """`numbered`: by their producer, so that they need no id. `stamp`: properties that every record gets."""
+        """Parse a batch. Elements of a `numbered` send need no id. `stamp` holds properties added to every record."""
         cdef const uint8_t* data = <const uint8_t*>PyBytes_AS_STRING(raw)
         cdef Py_ssize_t total = PyBytes_GET_SIZE(raw), at = 0, count = 0, end, properties_at, properties_size
         cdef uint32_t size, body_size
         cdef Text* text
         cdef Py_ssize_t stamp_size = _stamp_size(stamp)
-        self.raw, self._stamp = raw, stamp  # pointed to
+        self.raw, self._stamp = raw, stamp  # keeps them alive
         self._count = self.without_id = self.text_bytes = 0
         self._texts = <Text*>PyMem_Malloc((total // ELEMENT + 1) * sizeof(Text))
         if self._texts == NULL:
@@ -928,7 +933,7 @@ cdef class RecordBatch:
         return self._count
 
     def keys(self, bytes topic, int32_t reconsume_times, careful_key):
-        """The id key of each element; None for one without a unique id."""
+        """Return the id key of each element, or None if it has no unique id."""
         cdef list found = [None] * self._count
         cdef Py_ssize_t number
         for number in range(self._count):
@@ -939,7 +944,7 @@ cdef class RecordBatch:
     def records(self, list ids, bytes topic, int32_t queue_id, int64_t queue_offset, int64_t position,
                 int32_t sys_flag, int64_t born_ms, bytes born_host, int64_t store_ms, bytes store_host,
                 int32_t reconsume_times):
-        """(records, their positions), one behind the other in queue and log. `ids` for those that have none."""
+        """Return (records, positions), consecutive in the queue and the log. `ids` are for elements that have none."""
         cdef list made = [None] * self._count, positions = [None] * self._count
         cdef Py_ssize_t number, taken = 0
         cdef bytes record

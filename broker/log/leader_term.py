@@ -1,8 +1,8 @@
-"""A replica's terms as the leader, seen from the log: when requests are admitted, and what becomes of them.
+"""A replica's terms as leader, from the log's side: when requests are admitted, and how they complete.
 
-`LeaderTerm` is the `EntrySource` that the replicator tells when a term begins and ends. What happens to batches within
-one stands in `batch.py`. A repeat of a message may arrive at any moment of its batch's life: `respond_with` decides
-where its answer waits.
+`LeaderTerm` is the `EntrySource` that the replicator notifies when a term starts and ends. `batch.py` describes the
+batches within a term. A duplicate may arrive at any stage of its first copy's batch, and `respond_with` decides where
+its response waits.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ __all__ = ["AdmissionConfig", "AdmissionStatistics", "LeaderTerm", "LogReader", 
 log = logging.getLogger(__name__)
 
 OFFSETS_DELAY_S: Final = 0.2
-"""With no entry forming, one is formed for pending consumer offsets after so long."""
+"""Delay after which pending consumer offsets get an entry of their own, if no other entry has taken them."""
 SWEEP_S: Final = 1.5
-"""Repeats of an inherited message are given up after one to two of these."""
+"""A duplicate of an inherited message times out after one to two of these intervals."""
 
 
 class LogReader(Protocol):
-    """What the admission reads of the log (the store's CommitLog)."""
+    """The part of the store's CommitLog that admission reads."""
 
     @property
     def lineage(self) -> int:
-        """The 32-bit tag of the group's lineage."""
+        """The 32-bit tag of the replica group's lineage."""
         ...
 
     @property
@@ -56,33 +56,33 @@ class LogReader(Protocol):
 
     @property
     def first_position(self) -> int:
-        """Everything below has expired."""
+        """The position below which everything has expired."""
         ...
 
     def cached_bytes(self, position: int, size: int) -> memoryview | None:
-        """Bytes of the log, when they are in memory. Raises `LookupError` when they have expired."""
+        """Return bytes of the log, or None if they are not in memory. Raises `LookupError` if they have expired."""
         ...
 
     async def read_record(self, position: int) -> bytes:
-        """The record that begins at `position`. Raises `LookupError` when it has expired."""
+        """Return the record that starts at `position`. Raises `LookupError` if it has expired."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class AdmissionConfig:
-    """What an operator can have an opinion on."""
+    """The configurable parts of admission."""
 
     store_host: bytes = NO_HOST
-    """Address and port by which clients reach this replica, 8 or 20 bytes: part of every record's offset id."""
+    """The address and port at which clients reach this replica, in 8 or 20 bytes. Part of every offset id."""
     region: str = "DefaultRegion"
     trace_on: bool = True
     stamp: bytes = b""
-    """Properties that every message of a client is stored with (`dedup.stamps`)."""
+    """Properties that are added to every client message (`dedup.stamps`)."""
     creation: CreationRules = field(default_factory=CreationRules)
 
 
 class LeaderTerm:
-    """All terms of one replica. Used from the loop only."""
+    """The leader state of one replica, across all its terms. Use it only from the event loop."""
 
     def __init__(
         self, state: GroupState, log_view: LogReader, queues: QueueEnds, clock: Clock, config: AdmissionConfig
@@ -95,13 +95,13 @@ class LeaderTerm:
         self.statistics = AdmissionStatistics()
         self.responses = SendResponses(config.store_host, config.region, trace_on=config.trace_on)
         self.provisional = ProvisionalOffsets()
-        """Consumer offsets told to this replica while nobody led."""
+        """Consumer offsets that this replica received while there was no leader."""
         self.on_flush: list[Callable[[], None]] = []
-        """Called by `flush`: who puts things into the log only now and then puts them now."""
+        """Called by `flush`, so that components that write periodically write now."""
         self.on_end: list[Callable[[], None]] = []
-        """Called when a term is over."""
+        """Called when a term ends."""
         self.readers_of: Callable[[str], Sequence[str]] = lambda _topic: ()
-        """The consumer groups whose connected members share a topic's messages."""
+        """Returns the consumer groups whose connected members share a topic's messages."""
         self._queues = queues
         self._scanned: LeaderView | None = None
         self._progressed: trio.Event | None = None
@@ -113,12 +113,12 @@ class LeaderTerm:
 
     @property
     def present(self) -> Term | None:
-        """The term in which requests are admitted; None: this replica does not lead, or not yet."""
+        """The term in which requests are admitted, or None if this replica is not, or not yet, admitting."""
         return self.in_flight.term
 
     @property
     def leading(self) -> Term:
-        """The present term. Raises `NotLeading`."""
+        """The current term. Raises `NotLeading`."""
         if (term := self.in_flight.term) is None:
             raise NotLeading(self.owner.leader)
         return term
@@ -129,7 +129,7 @@ class LeaderTerm:
         self.owner = owner
 
     async def scan(self, term: int, entries: AsyncIterator[Entry]) -> None:
-        """Build the view of a new leader; lets others run every 256 KiB. Cancelled: nothing is left but the view."""
+        """Build a new leader's view, yielding every 256 KiB. If cancelled, only the partial view remains."""
         view = self._scanned = LeaderView(self.state, self._queues)
         self._tails.succeeded(self.clock.wall_ms())
         silence_ms = self.owner.silence_ms
@@ -180,7 +180,7 @@ class LeaderTerm:
         self.leading.batches.rebase(prev)
 
     def flush(self) -> None:
-        """Form an entry for all that only waits for company (before a transfer or a clean stop)."""
+        """Form an entry for all writes that are waiting to be batched, before a leadership transfer or a clean stop."""
         for each in self.on_flush:
             each()
         self.flush_offsets()
@@ -192,7 +192,7 @@ class LeaderTerm:
             self.owner.wake()
 
     def offsets_pend(self) -> None:
-        """A consumer offset waits for an entry."""
+        """Signal that a consumer offset is waiting for an entry."""
         if self.leading.commits.due:
             self.owner.wake()
         self._offsets_wake.set()
@@ -208,10 +208,10 @@ class LeaderTerm:
         self._inherited.applied(end, now)
         self._progress()
 
-    # --- what was admitted shortly before
+    # --- recently admitted messages
 
     def _batches(self, term: Term) -> Sequence[OpenBatch]:
-        """All batches of a term that are not applied yet."""
+        """Return all batches of a term that are not applied yet."""
         return (*self.in_flight.of_term(term.term), *term.batches.waiting)
 
     def respond_with(self, position: int, response: Response, frame: bytes) -> None:
@@ -219,7 +219,7 @@ class LeaderTerm:
         if position >= self.state.applied_end:
             batch = next((each for each in self._batches(self.leading) if position in each), None)
             if batch is None:
-                # Written by an earlier leader, or its fate is unknown: all that will be seen is that it is applied.
+                # Written by an earlier leader, or its outcome is unknown. The only signal will be that it is applied.
                 self._inherited.add(position, response, frame)
                 return
             if not batch.settled:
@@ -229,7 +229,7 @@ class LeaderTerm:
         response.reply.send(frame)
 
     def record_now(self, position: int) -> bytes | memoryview | None:
-        """The record at `position`, when it is in memory."""
+        """Return the record at `position`, or None if it is not in memory."""
         for batch in self._batches(self.leading):
             if position in batch:
                 return batch.record_at(position)
@@ -239,7 +239,7 @@ class LeaderTerm:
         return None if head is None else self.log.cached_bytes(position, int.from_bytes(head, "big"))
 
     async def all_applied(self, term: Term) -> bool:
-        """Wait until everything in flight now is applied; False when the term is over."""
+        """Wait until everything now in flight is applied. Return False if the term has ended."""
         if self.present is not term:
             return False
         target = term.batches.last_index
@@ -255,7 +255,7 @@ class LeaderTerm:
             self._progressed = None
 
     def _keep_provisional(self, ended: Term, rows: list[tuple[int, int, int]]) -> None:
-        """Offsets that no replica has confirmed: keep them for the next leader. Lost is at worst a redelivery."""
+        """Keep unconfirmed offsets for the next leader. Losing them causes at worst a redelivery."""
         tables = ended.view.tables
         for gid, key, offset in rows:
             group, topic = tables.groups.by_id.get(gid), tables.topics.by_id.get(tid_of(key))
@@ -265,7 +265,7 @@ class LeaderTerm:
     # --- tasks
 
     async def form_for_offsets(self) -> None:
-        """Form entries for consumer offsets that would otherwise wait."""
+        """Form entries for consumer offsets when no other write takes them along."""
         while True:
             self._offsets_wake = trio.Event()
             if self.present is None or not len(self.present.commits):
@@ -274,7 +274,7 @@ class LeaderTerm:
             self.flush_offsets()
 
     async def sweep(self) -> None:
-        """Give up repeats that wait too long."""
+        """Time out duplicates that have waited too long for an inherited entry."""
         while True:
             await trio.sleep(SWEEP_S)
             replies = Replies()
@@ -283,7 +283,7 @@ class LeaderTerm:
 
 
 class _NoOwner:
-    """Before `attach`."""
+    """The placeholder owner until `attach` is called."""
 
     has_capacity = True
     shortage = ""
@@ -292,11 +292,11 @@ class _NoOwner:
     receipts = Receipts()
 
     def wake(self) -> None:
-        """Nobody takes entries yet."""
+        """Do nothing: no replicator is attached yet."""
 
 
 def as_callback(settled: Callable[[WriteOutcome], None]) -> Settled:
-    """For a batch's callbacks: who only wants to know the outcome."""
+    """Adapt a function that only needs the outcome to the signature of a batch's callbacks."""
 
     def notify(outcome: WriteOutcome, _: Replies) -> None:
         settled(outcome)
@@ -305,10 +305,10 @@ def as_callback(settled: Callable[[WriteOutcome], None]) -> Settled:
 
 
 class Inherited:
-    """Repeats of messages whose first copy stands in an uncommitted entry that another leader wrote.
+    """Duplicates whose first copy is in an uncommitted entry that another leader wrote.
 
-    Nobody here will hear the fate of such an entry. The repeat is answered when the entry is applied, never earlier;
-    when that takes longer than one to two sweeps, or when this leadership ends first, its outcome is unknown.
+    This replica gets no outcome for such an entry, so the response is sent when the entry is applied, never earlier. If
+    that takes longer than one to two sweeps, or the term ends first, the response is "outcome unknown".
     """
 
     __slots__ = ("_fresh", "_old")
@@ -321,7 +321,7 @@ class Inherited:
         self._fresh.append((position, response, frame))
 
     def applied(self, end: int, now_ms: int) -> None:
-        """Everything before `end` is applied."""
+        """Send the responses for positions before `end`, which are now applied."""
         if not self._fresh and not self._old:
             return
         replies = Replies()
@@ -335,7 +335,7 @@ class Inherited:
         self._fresh = [each for each in self._fresh if each[0] >= end]
 
     def sweep(self, unknown: WriteOutcome, replies: Replies) -> None:
-        """Give up those that were here at the sweep before."""
+        """Fail the duplicates that were already waiting at the previous sweep."""
         for _, response, _ in self._old:
             response.responded_ms = -1
             replies.add(response.reply, failure_frame(response, unknown))
@@ -344,12 +344,12 @@ class Inherited:
 
 @dataclass(slots=True)
 class AdmissionStatistics:
-    """Take a copy."""
+    """Admission counters. They are updated in place, so copy them to keep a reading."""
 
     stored: int = 0
     duplicates: int = 0
     same_ids: int = 0
-    """Messages stored although one with the same unique id was stored shortly before."""
+    """Messages that were stored although their unique id had been stored recently."""
     stale: int = 0
     out_of_sequence: int = 0
     offsets: OffsetCounters = field(default_factory=OffsetCounters)

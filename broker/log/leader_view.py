@@ -1,13 +1,13 @@
-"""The leader view: applied state plus everything above it, committed or not.
+"""The leader's view: the applied state plus all later changes, committed or not.
 
-A leader must decide with what its log *will* make true: a queue offset given to a message that is not yet committed is
-taken; a topic created a moment ago exists; a sequence in flight is not new. So the view lays overlays over the applied
-tables for the entries in (applied, last] and for the batches that are still growing. What is applied meanwhile drops
-out of the overlays again, so they hold what is in flight and nothing else.
+A leader must base its decisions on the state that its log *will* produce. A queue offset assigned to an uncommitted
+message is taken, a topic that was just created exists, and a sequence number in flight is not new. So the view adds
+overlays to the applied tables for the entries in (applied, last] and for the batches that are still open. Changes leave
+the overlays as they are applied, so the overlays hold only what is in flight.
 
-It exists only while this replica leads. A new leader builds it by scanning (applied, last] with the same code that
-applies entries: `absorb`. Two code paths that hand out offsets, or counters taken before that scan, are how brokers
-lose and duplicate messages.
+The view exists only while this replica is the leader. A new leader builds it by scanning (applied, last] with `absorb`,
+which uses the same code that applies entries. A second code path that assigned offsets, or counters read before that
+scan, would lose or duplicate messages.
 """
 
 from __future__ import annotations
@@ -32,19 +32,19 @@ from trimq.message.record import RecordHead, iter_records
 __all__ = ["SLICE_BYTES", "LeaderView", "QueueEnds"]
 
 SLICE_BYTES: Final = 256 << 10
-"""A scan lets others run after so many bytes of records."""
+"""A scan yields to other tasks after this many bytes of records."""
 
 
 class QueueEnds(Protocol):
     """The applied ends of the queues (the store's queue index)."""
 
     def next_offset(self, key: int) -> int:
-        """The offset that the next dispatched message of a queue gets; 0 for an unknown queue."""
+        """Return the offset of a queue's next dispatched message, or 0 for an unknown queue."""
         ...
 
 
 class LeaderView:
-    """What the leader decides with."""
+    """The applied state with the uncommitted and unapplied changes laid over it."""
 
     def __init__(self, state: GroupState, queues: QueueEnds) -> None:
         self.state = state
@@ -54,17 +54,18 @@ class LeaderView:
         self.tables = Overlaid(state.tables, self._stamp)
         self.producers: OverlayDict[int, ProducerState] = OverlayDict(state.producers.items(), self._stamp)
         self._ids: dict[int, int] = {}
-        """Id key → position of the newest record with it that is not applied."""
+        """Id key → position of the newest unapplied record with that key."""
         self._ids_added: deque[tuple[int, dict[int, int]]] = deque()
-        """Which entry brought which of them."""
+        """The items of `_ids`, grouped by the index of the entry that added them."""
         self.earlier: dict[int, list[int]] = {}
-        """Id key → positions of scanned messages with the same id that came before the newest."""
+        """Id key → positions of scanned messages with the same id that precede the newest."""
         self.next: dict[int, int] = {}
-        """Queue key → next offset, for every queue touched in this term. Absolute, so dispatching cannot upset it."""
+        """Queue key → next offset, for every queue written in this term. Absolute, so dispatching does not affect it.
+        """
         self.log_time = state.log_time
         """Log time of the newest entry or record, in milliseconds."""
 
-    # --- looking
+    # --- queries
 
     def topic(self, name: bytes) -> Topic | None:
         return self.tables.topic_names.find(name)
@@ -73,26 +74,26 @@ class LeaderView:
         return self.tables.groups.get(name)
 
     def next_offset(self, key: int) -> int:
-        """The offset that the next message of a queue will get."""
+        """Return the offset that the next message of a queue will get."""
         known = self.next.get(key)
         return self._queues.next_offset(key) if known is None else known
 
     def offset(self, gid: int, key: int) -> int | None:
-        """The consumer offset that will stand when everything in flight is applied."""
+        """Return the consumer offset as it will be once everything in flight is applied."""
         return self.tables.offsets.get(gid, key)
 
     def find_id(self, key: int) -> int | None:
-        """Position of a record with this id key, from the overlay or the window."""
+        """Return the position of a record with this id key, from the overlay or the window."""
         found = self._ids.get(key)
         return self.state.id_window.get(key) if found is None else found
 
     def has_any_id(self, keys: Collection[int | None]) -> bool:
         return not self._ids.keys().isdisjoint(keys) or self.state.id_window.has_any(keys)
 
-    # --- growing: the admission tells what it puts into the open batch
+    # --- additions: admission reports what it adds to the open batch
 
     def at_entry(self, index: int, position: int) -> None:
-        """What follows belongs to the entry that will have this index and position."""
+        """Attribute the following changes to the entry that will have this index and position."""
         self._stamp.index = index
         self._position = position
 
@@ -102,11 +103,11 @@ class LeaderView:
     def add_run(self, pid: int, epoch: int, run: SequenceRun, floor: int) -> None:
         state = self.producers.find(pid)
         if state is not None and state.runs and state.runs[-1].position >= run.position:
-            return  # scanned while it was being applied: the applied state has it already
+            return  # it was applied during the scan, so the applied state already has it
         self.producers[pid] = advance(state, epoch, run, floor)
 
     def add_ids(self, positions: dict[int, int]) -> None:
-        """Id key → position of new records. The view keeps the dictionary."""
+        """Add the id key → position of new records. The view takes ownership of the dictionary."""
         self._ids |= positions
         added, index = self._ids_added, self._stamp.index
         if added and added[-1][0] == index:
@@ -114,25 +115,25 @@ class LeaderView:
         else:
             added.append((index, positions))
 
-    # --- shrinking
+    # --- removals
 
     def forget(self, applied: int) -> None:
-        """Entries up to `applied` are in the applied state now."""
+        """Drop the changes of entries up to `applied`, which are now in the applied state."""
         self.tables.forget(applied)
         self.producers.forget(applied)
         ids, added = self._ids, self._ids_added
         while added and added[0][0] <= applied:
             for key, position in added.popleft()[1].items():
-                if ids.get(key) == position:  # else a later record has the same id
+                if ids.get(key) == position:  # otherwise a later record has the same id
                     del ids[key]
 
     # --- scanning
 
     def absorb(self, entry: Entry) -> Iterator[None]:
-        """Take in one entry above the applied state; yields where others may run.
+        """Add one unapplied entry to the view. The generator yields where other tasks may run.
 
-        Everything slow comes first and changes nothing. The change itself is made in one go at the end, and not at
-        all when the entry was applied meanwhile: then so was everything scanned before it.
+        The slow work comes first and changes nothing. The view is then updated in one step, unless the entry was
+        applied meanwhile, in which case everything scanned before it was applied too.
         """
         log_time, changes = _control_of(entry)
         heads: list[RecordHead] = []
@@ -165,7 +166,7 @@ class LeaderView:
             self.catch_up()
 
     def catch_up(self) -> None:
-        """Entries were applied that this view has not seen: take over what is counted rather than looked up."""
+        """Refresh the view's counters after entries were applied that it has not seen."""
         self.tables.catch_up()
         self.log_time = max(self.log_time, self.state.log_time)
 
@@ -178,7 +179,7 @@ class LeaderView:
         for head in heads:
             info = self.topic(head.topic)
             if info is None:
-                raise KeyError(f"entry {entry.index} holds a record of an unknown topic {head.topic!r}")
+                raise KeyError(f"entry {entry.index} contains a record of unknown topic {head.topic!r}")
             self.next[key_of(info.tid, head.queue_id)] = head.queue_offset + 1
         runs, _ = _runs_and_own(changes)
         for each in runs:

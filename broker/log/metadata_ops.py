@@ -1,8 +1,8 @@
-"""Metadata ops that the leader writes: creating topics and consumer groups, and which ops may be written at all.
+"""The metadata ops that the leader writes to create topics and consumer groups, and the validation of ops.
 
-Ids are given here, out of the leader's view, in the same step that puts the op into the open batch: so an id is never
-given twice. Topics and groups are created on first use as RocketMQ does it: from the template topic TBW102, retry and
-dead-letter topics by themselves.
+Ids are assigned here from the leader's view, in the same step that adds the op to the open batch, so an id is never
+assigned twice. Topics and consumer groups are created on first use, as in RocketMQ: ordinary topics from the template
+topic TBW102, retry and dead-letter topics without a template.
 """
 
 from __future__ import annotations
@@ -49,17 +49,18 @@ _INHERIT: Final = 1
 _READ_WRITE: Final = 6
 UNIT: Final = 1
 UNIT_RETRY: Final = 2
-"""Bits of a topic's sys flag (RocketMQ's TopicSysFlag): made by clients in unit mode, which name servers list apart."""
+"""Bits of a topic's sys flag (RocketMQ's TopicSysFlag) for topics created in unit mode. Name servers list them apart.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CreationRules:
-    """What may be created without being asked for."""
+    """The rules for creating topics and consumer groups automatically."""
 
     auto_create_topic: bool = True
     auto_create_group: bool = True
     default_queues: int = 8
-    """Most queues of an auto-created topic, as long as there is no template topic that says otherwise."""
+    """The maximum number of queues of an auto-created topic, unless a template topic sets it."""
 
 
 def create_topic(
@@ -71,7 +72,7 @@ def create_topic(
     *,
     unit: bool = False,
 ) -> TopicPut:
-    """The op for the first message to an unknown topic. Raises `Refused` where creation is not allowed."""
+    """Return the op that creates a topic for its first message. Raises `Refused` if that is not allowed."""
     text = name.decode()
     if is_retry(text):
         group, topic = named_owner(text)
@@ -87,19 +88,22 @@ def create_topic(
     if not rules.auto_create_topic or not usable:
         raise Refused(
             ResponseCode.TOPIC_NOT_EXIST,
-            f"topic {text!r} does not exist and is not created by sending; create it first (updateTopic)",
+            f"topic {text!r} does not exist and cannot be created automatically; create it first (updateTopic)",
         )
     if elsewhere := kinds_elsewhere(tables, text):
         group, kind = min(elsewhere.items())
         raise Refused(
             ResponseCode.TOPIC_NOT_EXIST,
-            f"topic {text!r} is {kind} in replica group {group}, so a send does not create it here: start that replica"
-            " group if it is down, or create the topic here (updateTopic)",
+            f"topic {text!r} is {kind} in replica group {group} and cannot be created here automatically; start "
+            "that replica group if it is down, or create the topic here (updateTopic)",
         )
     most, perm = (rules.default_queues, _READ_WRITE | _INHERIT) if template is None else (
         template.write_queues, template.perm,
     )  # fmt: skip
-    log.info("a send creates its topic (autoCreateTopicEnable=false forbids that)", extra={"topic": text})
+    log.info(
+        "creating a topic automatically for a send (set autoCreateTopicEnable=false to prevent this)",
+        extra={"topic": text},
+    )
     return _new(tables, text, max(1, min(default_queues, most)), perm & ~_INHERIT, UNIT if unit else 0)
 
 
@@ -115,7 +119,7 @@ def topic_change(
     order: bool = False,
     attributes: Mapping[str, str] | None = None,
 ) -> TopicPut:
-    """The op that creates a topic or gives it these settings."""
+    """Return the op that creates a topic or updates it to these settings."""
     known = tables.topics.get(name.encode())
     tid = tables.topics.highest + 1 if known is None else known.tid
     settings = TopicPut(
@@ -128,10 +132,10 @@ def topic_change(
 
 
 def with_resets(tables: Overlaid, ops: Sequence[Op], readers_of: Callable[[str], Sequence[str]]) -> Sequence[Op]:
-    """The ops, followed by those that send the running consumers of a recreated topic to its first messages.
+    """Return the ops, followed by resets that move the running consumers of a recreated topic to its start.
 
-    They still hold offsets of the deleted topic. RocketMQ's protocol has no topic identity, but its clients obey a
-    reset, which also keeps their stale commits out.
+    Those consumers still hold offsets of the deleted topic. RocketMQ's protocol has no topic id, but its clients follow
+    a reset, which also fences their stale commits.
     """
     topics, resets = tables.topics, list[Op]()
     for op in ops:
@@ -150,7 +154,7 @@ def create_group(
     retry_queues: int = 1,
     unit: bool = False,
 ) -> list[Op]:
-    """The ops that create a consumer group, with its retry topic, or give it these settings."""
+    """Return the ops that create a consumer group and its retry topic, or update it to these settings."""
     known = tables.groups.get(name)
     gid = tables.groups.next_id(name) if known is None else known.gid
     ops: list[Op] = [GroupPut(gid, name, dict(settings or {}))]
@@ -161,12 +165,13 @@ def create_group(
 
 
 def check_ops(ops: Sequence[Op], feature_level: int) -> None:
-    """Raise `Refused` unless all of the ops may be written into this group's log."""
+    """Raise `Refused` unless all of the ops may be written to this replica group's log."""
     for op in ops:
         if LEVEL_OF[op.code] > feature_level:
             raise Refused(
                 ResponseCode.SYSTEM_ERROR,
-                f"op {op.code} needs feature level {LEVEL_OF[op.code]}; the group's members know only {feature_level}",
+                f"op {op.code} needs feature level {LEVEL_OF[op.code]}, but the replica group is at level "
+                f"{feature_level}",
             )
         if isinstance(op, ConfigPut):
             try:

@@ -1,13 +1,17 @@
-"""Consumer offset commits in the leader: judges updates, keeps the pending ones, says when an entry is due for them.
+"""Consumer offset commits on the leader: validation, buffering, and deciding when they need an entry.
 
-Part of the admission, which owns one `CommitBuffer` per term of leadership.
+This is part of admission, which owns one `CommitBuffer` per term.
 
-Updates come far more often than they matter, so the leader keeps the newest per (consumer group, queue) as *pending*,
-and every entry that closes takes up to 4,096 of them along.
+Most updates are soon superseded, so the leader keeps only the latest per (consumer group, queue) as *pending*. Every
+entry that closes includes up to 4,096 of them.
 
-Order in which an update is judged: negative → ignored; beyond the queue's end → refused; while a reset's fence stands →
-ignored; lower than what is stored → only from the connection that made the newest pull of that queue, or when the
-client says that it seeks; else ignored and counted (a late owner's commit).
+An update is checked in this order:
+
+1. A negative offset is ignored.
+2. An offset past the end of the queue is rejected.
+3. While the fence of a reset is in place, the update is ignored.
+4. An offset below the stored one is accepted only from the connection that made the latest pull of that queue, or if
+   the client is seeking. Otherwise it is a late commit of a former owner, and is ignored and counted.
 """
 
 from __future__ import annotations
@@ -41,21 +45,21 @@ __all__ = [
 ]
 
 ROWS_MAX: Final = 4096
-"""Offsets in one entry."""
+"""The maximum number of offsets in one entry."""
 ROW_BYTES: Final = 24
-"""Upper bound of one row in op 5: four integers, five bytes for ids, three for a queue, nine for an offset."""
+"""Upper bound on one row in op 5: four integers, with five bytes for each id, three for a queue, nine for an offset."""
 
 
 @dataclass(slots=True)
 class OffsetCounters:
-    """What became of updates, since the process started."""
+    """Counts of offset updates by result, since the process started."""
 
     taken: int = 0
     ignored_negative: int = 0
     ignored_lower: int = 0
     """Late commits of consumers that lost the queue."""
     ignored_fenced: int = 0
-    """Commits of the old place after a reset."""
+    """Commits of the old offset after a reset."""
     refused_beyond: int = 0
 
 
@@ -67,9 +71,10 @@ class CommitBuffer:
         self._counters = counters
         self._pending = PendingOffsets()
         self._lifted: set[tuple[int, int]] = set()  # membership only, never iterated
-        """(gid, key) of fences that a pull at or below the new place has ended; a new reset puts its fence up again."""
+        """(gid, key) of the fences lifted by a pop, or by a pull at the reset offset. A new reset restores its fence.
+        """
         self.due = False
-        """Whether the pending offsets need an entry now, even when nothing else does."""
+        """Whether the pending offsets need an entry now, even if there is no other write."""
 
     def __len__(self) -> int:
         return len(self._pending)
@@ -81,7 +86,7 @@ class CommitBuffer:
     # --- updates
 
     def known(self, gid: int, key: int) -> int | None:
-        """The newest offset that was taken, on its way or stored."""
+        """Return the latest accepted offset, whether pending, in flight or stored."""
         pending = self._pending.get(gid, key)
         return self._view.offset(gid, key) if pending is None else pending
 
@@ -98,9 +103,9 @@ class CommitBuffer:
         first_poll: bool = False,
         end: int | None = None,
     ) -> bool:
-        """Judge one update. True when it became pending. Raises `Refused` for an offset beyond the queue's end.
+        """Validate an update and return whether it became pending. Raises `Refused` if it is past the queue's end.
 
-        `end`: that of a logical queue, which the index does not know.
+        Pass `end` for a logical queue, whose end is not in the index.
         """
         pending, counters = self._pending, self._counters
         stored = self.known(gid, key)
@@ -117,7 +122,7 @@ class CommitBuffer:
         )
         wanted = response is not None and not response.oneway
         if result is OffsetResult.SAME and wanted and self._view.state.offsets.get(gid, key) != offset:
-            # On its way: the answer may only come when it is applied, so it travels once more with that answer.
+            # The offset is not applied yet. The response must wait until it is, so write it again with the response.
             result = OffsetResult.TAKE
         if result is OffsetResult.TAKE:
             counters.taken += 1
@@ -126,7 +131,9 @@ class CommitBuffer:
             return True
         if result is OffsetResult.BEYOND:
             counters.refused_beyond += 1
-            raise Refused(ResponseCode.SYSTEM_ERROR, f"offset {offset} is beyond the queue's end {end}: not stored")
+            raise Refused(
+                ResponseCode.SYSTEM_ERROR, f"not stored: offset {offset} is beyond the end of the queue ({end})"
+            )
         if result is OffsetResult.NEGATIVE:
             counters.ignored_negative += 1
         elif result is OffsetResult.LOWER:
@@ -141,25 +148,25 @@ class CommitBuffer:
 
     @property
     def fenced(self) -> bool:
-        """Is any reset waiting for a pull? Then tell `saw_pull` of pulls."""
+        """Whether any reset is waiting for a pull. If so, report pulls with `saw_pull`."""
         return self._view.tables.offsets.any_fence
 
     def saw_pull(self, gid: int, key: int, offset: int) -> None:
-        """A consumer pulled; at the place of a reset it has noticed it.
+        """Record a pull. A pull at the offset of a reset shows that the consumer has followed it.
 
-        At that very place: after a reset forward (a backlog is skipped) late pulls of the old place are lower.
+        The offset must match exactly: after a forward reset, which skips a backlog, late pulls have lower offsets.
         """
         fence = self._view.tables.offsets.fence(gid, key)
         if fence is not None and offset == fence[0]:
             self._lifted.add((gid, key))
 
     def saw_pop(self, gid: int, key: int) -> None:
-        """A pop took messages. It continues at the committed offset, so it has followed any reset."""
+        """Record a pop that leased messages. A pop continues at the committed offset, so it has followed any reset."""
         if self._view.tables.offsets.fence(gid, key) is not None:
             self._lifted.add((gid, key))
 
     def moved_to(self, gid: int, key: int, now_ms: int) -> int | None:
-        """Where a reset wants this consumer group to read, until it was seen there."""
+        """Return the offset to which a reset redirects this consumer group, until it has pulled from there."""
         fence = self._fence(gid, key)
         return None if fence is None or now_ms - fence[1] >= FENCE_MS else fence[0]
 
@@ -167,13 +174,13 @@ class CommitBuffer:
         fence = self._view.tables.offsets.fence(gid, key)
         if fence is None or (gid, key) in self._lifted:
             return None
-        # No commit passes a fence, so another stored offset shows that an earlier leader has lifted it.
+        # No commit passes a fence, so a different stored offset means that an earlier leader lifted it.
         return fence if self._view.offset(gid, key) in (None, fence[0]) else None
 
-    # --- into entries
+    # --- writing to entries
 
     def overtaken_by(self, op: Op) -> list[Settled]:
-        """An op is about to be written that makes pending rows moot. Returns who waited for them."""
+        """Drop the pending rows that `op`, which is about to be written, supersedes. Return their waiters."""
         match op:
             case Reset(gid=gid, offsets=rows):
                 keys = [key_of(tid, queue) for tid, queue, _ in rows]
@@ -187,7 +194,7 @@ class CommitBuffer:
                 return []
 
     def take(self, capacity_bytes: int) -> tuple[bytes, list[Settled]]:
-        """For a batch that is about to close: pending rows as an op, if any fit, and who waits until it is applied."""
+        """Remove the pending rows that fit in a closing batch. Return their encoded op, if any, and their waiters."""
         rows, waiting = self._pending.take(capacity_bytes)
         if not len(self._pending):
             self.due = False
@@ -198,7 +205,7 @@ class CommitBuffer:
         return encode_op(op), waiting
 
     def drop(self, outcome: WriteOutcome, replies: Replies) -> list[tuple[int, int, int]]:
-        """The term is over. Answers waiting requests; returns the rows that were not confirmed (gid, key, offset)."""
+        """Fail the waiting requests at the end of a term. Return the unconfirmed rows as (gid, key, offset)."""
         rows = self._pending.rows()
         for waiter in self._pending.waiters():
             waiter(outcome, replies)
@@ -216,7 +223,7 @@ def _when_applied(response: Response) -> Settled:
 
 
 def notify_all(waiting: list[Settled]) -> None:
-    """Rows that a reset or a deletion overtook: their updates took effect and are gone."""
+    """Report success for updates that a reset or a deletion superseded, as if they had taken effect just before it."""
     replies = Replies()
     for waiter in waiting:
         waiter(OK, replies)
@@ -226,7 +233,7 @@ def notify_all(waiting: list[Settled]) -> None:
 class OffsetResult(enum.Enum):
     TAKE = enum.auto()
     SAME = enum.auto()
-    """Stored, or on its way, already."""
+    """The offset is already stored or in flight."""
     NEGATIVE = enum.auto()
     BEYOND = enum.auto()
     FENCED = enum.auto()
@@ -244,9 +251,10 @@ def validate_offset(
     now_ms: int,
     first_poll: bool = False,
 ) -> OffsetResult:
-    """The verdict on one update. `fence` is the last reset that no pull has answered yet, as (offset, log time).
+    """Decide what to do with one offset update.
 
-    `first_poll`: no client committed this, a consumer began to read there. It counts where none was committed before.
+    `fence` is the (offset, log time) of the last reset that no pull has followed yet. `first_poll` means that a
+    consumer started reading at this offset and did not commit it. It is stored only if no offset was committed before.
     """
     if offset < 0:
         return OffsetResult.NEGATIVE
@@ -270,7 +278,7 @@ class _Row:
 
 
 class PendingOffsets:
-    """What the next entries take: (consumer group id, queue key) → offset, oldest change first."""
+    """Offsets waiting for an entry: (consumer group id, queue key) → offset, oldest change first."""
 
     __slots__ = ("_rows",)
 
@@ -285,7 +293,7 @@ class PendingOffsets:
         return None if row is None else row.offset
 
     def put(self, gid: int, key: int, offset: int, waiter: Settled | None) -> None:
-        """The newest value of a row counts; all requests that wait for it are answered when it is applied."""
+        """Set a row, replacing its pending value. All of its waiters get a response when it is applied."""
         row = self._rows.get((gid, key))
         if row is None:
             row = self._rows[gid, key] = _Row(offset)
@@ -295,19 +303,19 @@ class PendingOffsets:
             row.waiting.append(waiter)
 
     def drop(self, gid: int, key: int) -> list[Settled]:
-        """A reset overtook the row. Returns who waited for it."""
+        """Drop a row that a reset superseded, and return its waiters."""
         row = self._rows.pop((gid, key), None)
         return [] if row is None else row.waiting
 
     def drop_where(self, unwanted: Callable[[int, int], bool]) -> list[Settled]:
-        """The topic or consumer group of some rows is deleted. Returns who waited for them."""
+        """Drop the rows of a deleted topic or consumer group, and return their waiters."""
         waiting: list[Settled] = []
         for gid, key in [each for each in self._rows if unwanted(*each)]:
             waiting += self.drop(gid, key)
         return waiting
 
     def take(self, capacity_bytes: int) -> tuple[list[tuple[int, int, int, int]], list[Settled]]:
-        """Rows for one op 5, `(gid, tid, queue, offset)` each, and the requests that wait for them."""
+        """Remove rows for one op 5. Return them as `(gid, tid, queue, offset)`, with their waiters."""
         count = min(len(self._rows), ROWS_MAX, capacity_bytes // ROW_BYTES)
         if count <= 0:
             return [], []
@@ -321,7 +329,7 @@ class PendingOffsets:
         return rows, waiting
 
     def rows(self) -> list[tuple[int, int, int]]:
-        """(consumer group id, queue key, offset) of everything pending."""
+        """Return (consumer group id, queue key, offset) of every pending row."""
         return [(gid, key, row.offset) for (gid, key), row in self._rows.items()]
 
     def waiters(self) -> list[Settled]:
@@ -329,10 +337,10 @@ class PendingOffsets:
 
 
 class ProvisionalOffsets:
-    """What a replica was told while it knew no leader: by name, the highest value wins.
+    """Offsets that a replica received while it knew no leader. They are keyed by name, and the highest value wins.
 
-    Its answers to queries are marked provisional; once there is a leader the rows are forwarded to it. They survive a
-    restart in the marks file, which stores `rows()`.
+    Query responses based on them are marked provisional. Once there is a leader, the rows are forwarded to it. They
+    survive a restart in the marks file, which stores `rows()`.
     """
 
     __slots__ = ("_rows",)
@@ -348,14 +356,14 @@ class ProvisionalOffsets:
             self._rows[group, topic, queue] = offset
 
     def get(self, group: str, topic: str, queue: int, applied: int | None) -> int | None:
-        """The answer to a query: max(applied, pending); None when neither is known."""
+        """Return max(applied, provisional), or None if neither is known."""
         reported = self._rows.get((group, topic, queue))
         if reported is None or applied is None:
             return applied if reported is None else reported
         return max(reported, applied)
 
     def rows(self) -> list[tuple[str, str, int, int]]:
-        """(consumer group, topic, queue, offset), oldest first."""
+        """Return (consumer group, topic, queue, offset) of every row, oldest first."""
         return [(*key, offset) for key, offset in self._rows.items()]
 
     def take(self) -> list[tuple[str, str, int, int]]:

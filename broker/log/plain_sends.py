@@ -1,8 +1,9 @@
-"""The compiled path: admits the plain sends of one read, or of several connections, together.
+"""The compiled path, which admits the plain sends of one read, or of several connections, together.
 
-The compiled module (`fast_path.pyx`) parses and packs, and decides nothing. Of the produce pipeline only the deferral
-of delayed and half messages is run. A send that may be a duplicate or needs another step ends the run and is served by
-itself. Either way the same bytes are stored and the same response is sent (tests/log/test_plain_runs.py).
+The compiled module (`fast_path.pyx`) only parses and packs, and makes no decisions. The only step of the produce
+pipeline that runs is the deferral of delayed and half messages. A send that may be a duplicate or needs another step
+ends the run and is handled on its own. Both paths store the same bytes and send the same response
+(tests/log/test_plain_runs.py).
 """
 
 from __future__ import annotations
@@ -44,12 +45,15 @@ Take = Callable[[ReplyTo, Sequence[bytes], int], int]
 DeferAll = Callable[[Iterable[tuple[bytes, int, bytes, int, int]]], list[PutMessage]]
 
 _MOST = 1_024
-"""Sends looked at ahead. After one that was not plain only one, then more and more: often many in a row are not, such
-as those that a client sends again after a failover."""
+"""The maximum number of sends to parse ahead.
+
+After a send that is not plain, the limit drops to one and then doubles. Such sends often come in a row, for example a
+client's retries after a failover.
+"""
 
 
 class PlainSends:
-    """Takes runs of sends of one replica. Register `take`, if there is one, for a leader that admits."""
+    """Admits runs of sends for one replica. Register `take`, unless it is None, for a leader that is admitting."""
 
     def __init__(
         self,
@@ -59,9 +63,9 @@ class PlainSends:
         defer: DeferAll,
         took: Callable[[int, int, str], None],
     ) -> None:
-        """`idle`: whether the produce pipeline has nothing to do for plain sends. `defer`: `Pipeline.defer_all`.
+        """`idle` returns whether the produce pipeline has nothing to do for plain sends.
 
-        `took` counts messages and bytes.
+        `defer` is `Pipeline.defer_all`. `took` counts messages and bytes.
         """
         self._sends = sends
         self._leader_term = sends.leader_term
@@ -73,24 +77,24 @@ class PlainSends:
 
     @property
     def take(self) -> Take | None:
-        """None: not on this machine, or not with this broker's address."""
+        """The handler for runs, or None if the compiled path is unavailable (see `Sends.compiled`)."""
         return self._take if self._sends.compiled else None
 
     def are_plain(self, reply: ReplyTo, frames: Sequence[bytes]) -> bool:
-        """Whether these frames have the form of one run. Some of them may still be left to the ordinary path."""
+        """Return whether these frames parse as one run. Some of them may still be left to the regular path."""
         if make_run is None or not self._sends.compiled or len(born_host(reply.peer)) != V4_BYTES:
             return False
         return make_run(frames, 0, len(frames), self._config.max_message_bytes, self._sends.stamp).count == len(frames)
 
     def take_many(self, replies: Sequence[ReplyTo], frames: Sequence[bytes], first: int) -> int:
-        """`take` for sends that `are_plain`, from several connections: one reply for each frame."""
+        """Like `take`, for sends from several connections that passed `are_plain`. Each frame has its own reply."""
         if (run := self._read(frames, first)) is None:
             return 0
         replies = replies[first : first + run.count]
         return self._admit(run, [born_host(reply.peer) for reply in replies], replies)
 
     def _take(self, reply: ReplyTo, frames: Sequence[bytes], first: int) -> int:
-        """Admit sends from frame number `first` on; returns how many, perhaps none. Never refuses."""
+        """Admit sends from frame index `first` and return their number, which may be 0. Never rejects a send."""
         host = born_host(reply.peer)
         if len(host) != V4_BYTES or (run := self._read(frames, first)) is None:
             return 0
@@ -107,10 +111,10 @@ class PlainSends:
         return run
 
     def _admit(self, run: SendRun, born_hosts: list[bytes], replies: Sequence[ReplyTo]) -> int:
-        """Admit sends from the beginning of a run, as many as are new; returns how many.
+        """Admit the new sends at the start of a run and return their number.
 
-        `replies`: one for each send, or one for all. What may be a duplicate or must be refused is left to
-        `put_elements`.
+        `replies` has one item for each send, or one for all. Sends that may be duplicates or must be rejected are left
+        to `put_elements`.
         """
         try:
             term = self._leader_term.leading
@@ -139,7 +143,7 @@ class PlainSends:
                 break
             capacity = CLOSE_RECORDS - len(batch.records)
             end = run.fitting(done, batch.cost + sum(marks[done:]), batch.limit, capacity, RECORD_BYTES, RUN_BYTES)
-            end = min(count, max(end, done + 1))  # what is too large for company has a batch of its own
+            end = min(count, max(end, done + 1))  # a send too large to share a batch gets its own
             ids = self._sends.ids.new_ids(missing) if (missing := run.without_id(done, end)) else []
             pack = partial(run.pack, done, end, tids, multi_tags, ids, born_hosts)
             places = self._sends.place_run(term, batch, pack, numbers[done:end], keys[done:end])
@@ -162,7 +166,7 @@ class PlainSends:
         return done
 
     def _divert(self, term: Term, run: SendRun) -> list[PutMessage]:
-        """Let the pipeline turn special sends into delayed or half messages. The run ends where that fails."""
+        """Have the pipeline turn special sends into delayed or half messages. The run ends at the first failure."""
         infos = map(term.view.topic, run.topics)
         run.end_at_queues([info.write_queues if info is not None and info.plain_sends else 0 for info in infos])
         messages, form = self._defer(run.specials()), run.serialize
@@ -170,7 +174,7 @@ class PlainSends:
         return messages
 
     def _next_numbers(self, term: Term, sequences: Sequence[Sequenced]) -> list[tuple[Sequenced, int]]:
-        """The sends, of one message each, before the first that is not its producer's next."""
+        """Return (sequence, 1) for each send before the first that is not its producer's next."""
         ahead: dict[int, tuple[int, int, int]] = {}
         found: list[tuple[Sequenced, int]] = []
         for sequence in sequences:

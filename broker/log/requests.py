@@ -1,7 +1,7 @@
-"""Requests to the log, as plain values, the errors that refuse them, and the frames that answer them.
+"""Write requests as plain values, the errors that reject them, and their response frames.
 
-Processors fill them from the wire, services of the broker from their own decisions. Nothing here knows how a request is
-stored. Success is encoded at admission, refusals and failures when they happen.
+Request handlers build them from the wire, and the broker's services build their own. This module does not know how a
+request is stored. Success responses are encoded at admission, rejections and failures when they occur.
 """
 
 from __future__ import annotations
@@ -55,52 +55,52 @@ if TYPE_CHECKING:
 NO_HOST = bytes(8)
 """An unknown IPv4 address and port, as records store it."""
 RECORD_BYTES: Final = 88 + 24 + 4
-"""A record beside topic, body and properties, with IPv6 hosts."""
+"""Size of a record with IPv6 hosts, without topic, body and properties."""
 MARK_BYTES = 64
-"""Upper bound of an op that `PutMessage.mark` makes."""
+"""Upper bound on the size of an op that `PutMessage.mark` returns."""
 
 Placed = tuple[int, int, int]
-"""Where a message was put: queue, queue offset, position. A `StoredAt` without its cost."""
+"""A message's (queue, queue offset, position). A plain tuple, which is cheaper than a `StoredAt`."""
 Sequenced = tuple[int, int, int, int]
-"""A `ProducerSequence`."""
+"""A `ProducerSequence` as a plain tuple."""
 
 
 class ProducerSequence(NamedTuple):
-    """Where a send stands in the numbering of our own client (ext `pid`, `pe`, `ps`, `pf`)."""
+    """The sequence numbers of a send from trimq's client (ext `pid`, `pe`, `ps`, `pf`)."""
 
     pid: int
     """The 16 hex digits as an unsigned 64-bit number."""
     epoch: int
     first: int
     floor: int
-    """Everything below it is settled for this producer."""
+    """All of this producer's sequence numbers below this one are settled."""
 
 
 @dataclass(slots=True)
 class Response:
-    """Where and how the answer to one request goes once its fate is known."""
+    """The destination and format of the response to one request, to be sent once its outcome is known."""
 
     reply: ReplyTo
     opaque: int
     serialize: int
-    """The form of the request's header (`SerializeType`): the answer takes the same."""
+    """The request's header format (`SerializeType`), which the response also uses."""
     oneway: bool = False
-    """Nobody reads an answer: none is made."""
+    """The client expects no response, so none is encoded."""
     is_trimq: bool = False
-    """The client said HELLO: it understands codes from 9100 (NOT_STORED, OUTCOME_UNKNOWN)."""
+    """The client sent HELLO, so it understands the codes from 9100 (NOT_STORED, OUTCOME_UNKNOWN)."""
     ok_frame: bytes | None = None
-    """Sent on success instead of a send response (send-back, topic creation ...)."""
+    """Sent on success instead of a send response, for example for a send-back or a topic creation."""
     failed: bool = False
-    """`ok_frame` says that the request failed, though its message is stored: a client may send it again."""
+    """`ok_frame` reports a failure although the message is stored, so the client may retry."""
     responded_ms: int | None = None
-    """Wall time at which success was handed to the connection; −1: the client was told otherwise."""
+    """The wall-clock time at which a success response was passed to the connection, or −1 after a failure response."""
     on_refusal: Callable[[Refused], bool] | None = None
-    """Gets a refusal that comes after the admitting call has returned. True: it responds to the request itself."""
+    """Called with a rejection that occurs after the admitting call has returned. Returns True if it responds itself."""
 
 
 @dataclass(slots=True)
 class RunResponse:
-    """Where the answers to a run of sends go, all of one connection and with one form of header."""
+    """The destination of the responses to a run of sends that share a connection and a header format."""
 
     reply: ReplyTo
     opaques: Sequence[int]
@@ -113,16 +113,16 @@ class RunResponse:
 
 @dataclass(slots=True)
 class PutMessage:
-    """One message to store. Also the head of a batch, whose elements bring flag, body and properties of their own."""
+    """One message to store, or the head of a batch whose elements have their own flag, body and properties."""
 
     topic: bytes
     queue_id: int
-    """As clients number the queues, so of a logical queue its logical number. Negative: any queue."""
+    """The queue number that clients see, which for a logical queue is its logical number. Negative means any queue."""
     body: bytes | memoryview
     properties: bytes = b""
     flag: int = 0
     sys_flag: int = 0
-    """The client's bits; host and multi-tag bits are set here, from the addresses and the topic."""
+    """The client's bits. Admission sets the host and multi-tag bits from the addresses and the topic."""
     born_ms: int = 0
     born_host: bytes = NO_HOST
     """Address and port: 8 bytes (IPv4) or 20 (IPv6)."""
@@ -131,35 +131,37 @@ class PutMessage:
     sequence: tuple[int, int, int, int] | None = None
     """A `ProducerSequence`, or a plain tuple of the same four numbers."""
     again: bool = False
-    """The application sends the same message again after an unknown outcome: look its id up before storing."""
+    """The application is resending after an unknown outcome, so look up the id before storing the message."""
     new_id: bool = False
-    """Its client gives every send a new unique id, so a known id means a retry, whatever the client was told."""
+    """The client gives every send a new unique id, so a known id means a retry, whatever the first response was."""
     own: bool = False
-    """The broker's own append (retried, delayed, committed): never checked for duplicates, marked by op 8."""
+    """Written by the broker itself (retried, delayed, committed). Never deduplicated, and marked by op 8."""
     default_topic: bytes = b"TBW102"
     default_queues: int = 4
     mark: Callable[[int, int, int], Op] | None = None
-    """Makes an op that belongs into the entry of this message, from its queue, queue offset and position. At most
-    `MARK_BYTES` of CBOR. Not for batches."""
+    """Builds an op for this message's entry from its queue, queue offset and position.
+
+    The op may have at most `MARK_BYTES` of CBOR. Not supported for batches.
+    """
     transaction_id: str = ""
-    """Goes into the send response when not empty."""
+    """Included in the send response if not empty."""
     recall_handle: str = ""
-    """Goes into the send response when not empty."""
+    """Included in the send response if not empty."""
     response_queue: int | None = None
-    """The queue that the response names, when that is not the one in which the message is stored."""
+    """The queue to report in the response, if it differs from the queue that stores the message."""
     producer_group: str = ""
-    """Named in the log line that tells of a producer's first repeated message."""
+    """Logged with the producer group's first duplicate."""
     unit: bool = False
-    """The producer runs in unit mode: a topic that its message creates is marked so."""
+    """The producer runs in unit mode. A topic that this message creates gets the unit flag."""
     relayed: bool = False
-    """It came through the protocol that stores a send once across the move of a logical queue."""
+    """The send came through the protocol that deduplicates across the move of a logical queue."""
     refusal: Refused | None = None
-    """Raised instead of storing the message. A retry of one that is stored already still gets its first response."""
+    """Raised instead of storing the message. A retry of an already stored message still gets its first response."""
 
 
 @dataclass(slots=True, eq=False)
 class Refused(Exception):
-    """The request is not stored and the client is told why: `code` is a response code."""
+    """The request is rejected and not stored. `code` is the response code for the client."""
 
     code: int
     remark: str
@@ -170,7 +172,7 @@ class Refused(Exception):
 
 
 class OutcomeUnknown(ReplicatorError):
-    """What was asked for may or may not be in the log; `hint` says who may know."""
+    """The change may or may not be in the log. `hint` names the leader, which may know."""
 
     def __init__(self, hint: KnownLeader = NO_LEADER) -> None:
         super().__init__("leadership ended before the change was committed: it may or may not take effect")
@@ -185,7 +187,7 @@ _SHORT: Final = {
 
 
 class SendResponses:
-    """Makes the success answers of sends. `store_host` is the address and port that records carry."""
+    """Encodes the success responses of sends. `store_host` is the address and port stored in records."""
 
     __slots__ = ("_prefix", "_region", "_store_host", "_trace_on", "parts")
 
@@ -208,7 +210,7 @@ class SendResponses:
         *,
         duplicate: bool = False,
     ) -> bytes:
-        """The answer to a send whose messages lie at `places` (queue, queue offset, position); `head` may want more."""
+        """Encode the response to a send stored at `places` (queue, queue offset, position). `head` may add fields."""
         if response.ok_frame is not None:
             return response.ok_frame
         queue_id, queue_offset, position = places[0]
@@ -230,46 +232,46 @@ class SendResponses:
         )
 
     def atomic(self, response: Response, places: Sequence[Placed], *, duplicate: bool = False) -> bytes:
-        """The response to an atomic send whose messages lie at `places`."""
+        """Encode the response to an atomic send stored at `places`."""
         body = encode_places([(queue, offset, offset_message_id(self._store_host, at)) for queue, offset, at in places])
         return encode_response(response.opaque, response.serialize, 0, {"dup": "1"} if duplicate else {}, "", body)
 
 
 def plain_ok(response: Response) -> bytes:
-    """Success without anything to say."""
+    """Return the response's `ok_frame`, or else a success frame without fields."""
     return response.ok_frame or encode_response(response.opaque, response.serialize, 0, {})
 
 
 def leader_ext(leader: KnownLeader) -> dict[str, str]:
-    """The fields by which any answer of ours may name the leader."""
+    """Return the ext fields with which a response names the leader."""
     if not leader.addr:
         return {"leaderTerm": str(leader.term)} if leader.term else {}
     return {"leaderAddr": leader.addr, "leaderId": leader.leader_id, "leaderTerm": str(leader.term)}
 
 
 def failure_frame(response: Response, outcome: WriteOutcome) -> bytes:
-    """What a request is told whose entry was lost or whose fate is unknown.
+    """Encode the response to a request whose entry was lost or whose outcome is unknown.
 
-    A foreign client hears codes after which it repeats the same message; its id makes that harmless.
+    RocketMQ's clients get codes that make them retry the same message, which is then deduplicated by its id.
     """
     if outcome.result is EntryFate.LOST:
         code = ResponseCode.NOT_STORED if response.is_trimq else ResponseCode.SERVICE_NOT_AVAILABLE
         remark = "not stored: leadership changed before the request was replicated"
     else:
         code = ResponseCode.OUTCOME_UNKNOWN if response.is_trimq else ResponseCode.SYSTEM_ERROR
-        remark = "outcome unknown: not confirmed in time, it may be stored; repeat the same request"
+        remark = "outcome unknown: the request was not confirmed in time and may be stored; retry the same request"
     return encode_response(response.opaque, response.serialize, int(code), leader_ext(outcome.leader), remark)
 
 
 def refusal_frame(response: Response, refused: Refused) -> bytes:
-    """A refusal that is known only after the request's own call returned."""
+    """Encode a rejection that occurred after the admitting call returned."""
     return encode_response(response.opaque, response.serialize, refused.code, refused.ext, refused.remark)
 
 
 def report_failure(
     responses: Sequence[tuple[Response | RunResponse, bytes]], outcome: WriteOutcome, replies: Replies, now_ms: int
 ) -> None:
-    """Hand every answer its frame, of an entry whose outcome is not OK."""
+    """Queue the response frames for an entry whose outcome is not OK."""
     add = replies.add
     for response, _ in responses:
         response.responded_ms = now_ms if outcome.result is EntryFate.SHORT else -1
@@ -293,7 +295,7 @@ def _one_by_one(responses: Iterable[tuple[Response | RunResponse, bytes]]) -> It
 
 
 def _short(frame: bytes, shortfall: Shortfall) -> bytes:
-    """The same answer with the code that says where the message is missing: it *is* stored, so the fields stand."""
+    """Re-encode a success response with the code for `shortfall`. The message *is* stored, so its fields are kept."""
     cmd = decode(frame[4:])
     cmd.code = _SHORT.get(shortfall, int(ResponseCode.SYSTEM_ERROR))
     cmd.remark = shortfall.value
@@ -301,14 +303,14 @@ def _short(frame: bytes, shortfall: Shortfall) -> bytes:
 
 
 def illegal(remark: str) -> Refused:
-    """What is said to a message that cannot be stored as it is."""
+    """Return the error for a message that cannot be stored as it is."""
     return Refused(ResponseCode.MESSAGE_ILLEGAL, remark)
 
 
 @lru_cache(maxsize=16_384)
 def born_host(peer: str) -> bytes:
-    """A client's address as records carry it. Cached: a connection keeps its address."""
+    """Return a client's address as records store it. Cached, because a connection keeps its address."""
     try:
         return host_bytes(peer)
     except BadRequest:
-        return NO_HOST  # not a network address: an in-memory link of a test
+        return NO_HOST  # not a network address, such as an in-memory link in a test

@@ -1,24 +1,24 @@
-"""Resends of foreign clients: can the client of a stored message still send it again, not knowing that it is stored?
+"""Retry detection for RocketMQ's clients: whether a client may resend a message without knowing that it is stored.
 
-Foreign clients number nothing. They put a unique id into the message object, and an application may send one object
-many times on purpose: each of these sends is a message of its own. So the same id and the same content only make a
-*suspect*. The send is a repeat when its client did not know the fate of the suspect:
+These clients send no sequence numbers. They put a unique id in the message object, and an application may deliberately
+send one object many times, each time as a new message. So a stored message with the same id and content is only a
+*suspect*. The send is a retry if its client did not know the suspect's outcome:
 
-- the client lost the connection before the answer, or within `LOSS_MS` after it, or was told "outcome unknown";
-- on a living connection: it had waited for `PATIENCE_MS` or longer, and the answer had not gone out.
+- the client lost the connection before the response or within `LOSS_MS` after it, or received "outcome unknown";
+- on a live connection, the client had waited for at least `PATIENCE_MS` and the response had not been sent.
 
-A repeat takes the place of the first send: the stored message then answers for it, and excuses no other one. In doubt a
-message is stored twice. The leader tracks its own responses (`Unheard`); for a send that another replica forwarded, it
-also queries that replica (`broker.replication.receipts`). `Resend` combines the two.
+A retry replaces the first send: the stored message now belongs to the retry, and deduplicates no other send. In case of
+doubt, a message is stored twice. The leader tracks its own responses (`ResponseTracker`). For a send that another
+replica forwarded, it also queries that replica (`broker.replication.receipts`). `Resend` combines the two.
 
 A retry can also overtake the attempt that it replaces. The late attempt is recognised by its older born time.
 
-A new leader did not see the answers of the one before. It knows from the log, and from what that leader said while it
-lived, which entries were committed in its time; the rest may never have been answered (`TermTails`), and each message
-there excuses one repeat.
+A new leader has not seen its predecessor's responses. The log and the predecessor's commit announcements show which
+entries were committed during that term. The responses for the remaining entries may never have been sent (`TermTails`),
+so one retry of each of their messages is deduplicated.
 
-Answers about logical queues are *relayed*: by a task, and often by another replica group. When a process on their way
-ends, the last of them count as unheard, though they went out.
+Responses for logical queues are *relayed* by a task, and often by another replica group. When a process on their path
+exits, the most recent of them are treated as lost, although they were sent.
 """
 
 from __future__ import annotations
@@ -48,15 +48,15 @@ from trimq.remoting.server import ReplyTo
 __all__ = ["LOSS_MS", "PATIENCE_MS", "Resend", "Suspect", "TermTails", "Unheard"]
 
 _KEPT_MS: Final = 10_000
-"""Answers are remembered for at least so long after their entry was opened: until it is settled, and `LOSS_MS` more."""
+"""Minimum time to track a response after its entry was opened: long enough to settle, plus `LOSS_MS`."""
 _UNSETTLED_MS: Final = 60_000
 _TAILS_MAX: Final = 64
 _DISCONNECTED_MAX: Final = 4_096
 _PORT_BYTES: Final = 4
 _ACKNOWLEDGED_MAX: Final = 8
-"""Earlier messages with one id that stay suspects only because their responses were forwarded."""
+"""Limit on earlier messages with one id that remain suspects only because their responses were forwarded."""
 _ON_ITS_WAY_MS: Final = 250
-"""An answer may take so long to its client. A leader that falls silent may have been cut off before."""
+"""The time that a response may take to reach its client. A leader that goes silent may have been partitioned sooner."""
 
 
 class LastSend(NamedTuple):
@@ -65,18 +65,20 @@ class LastSend(NamedTuple):
     response: Response | RunResponse
     admitted_ms: int
     retry: SendId | None = None
-    """None: it is the request that stored the message."""
+    """None if this is the request that stored the message."""
 
 
 class Suspect(NamedTuple):
-    """A stored message whose client may send it again."""
+    """A stored message whose client may resend it."""
 
     position: int
     silent_ms: float
-    """As far as the leader knows, the client had no response until this time. Infinite: it will get none. 0: it got one
-    in time, or nothing is known."""
+    """The time until which, as far as the leader knows, the client had no response.
+
+    Infinite if it will never get one. 0 if it got one in time, or if nothing is known.
+    """
     sender: LastSend | None = None
-    """None: the message is from an earlier term, too old, or was sent oneway."""
+    """None if the message is from an earlier term, is too old, or was sent oneway."""
 
 
 def _forwarded_by(reply: ReplyTo) -> str | None:
@@ -90,25 +92,25 @@ class Resend:
     def __init__(
         self, send: SendId, reply: ReplyTo, now_ms: int, local: ReceiptLog, receipts: Mapping[Query, int]
     ) -> None:
-        """`now_ms`: when it was first compared. `receipts`: the reports of other replicas since then."""
+        """`now_ms` is the time of the first comparison. `receipts` holds what other replicas have reported since."""
         self.send = send
         self.queries: list[Query] = []
-        """Receipts that were needed and not fetched yet. Until then each counts as "received in time"."""
+        """Receipts that are needed but not fetched yet. Until then, each is treated as "received in time"."""
         self._reply = reply
         self._now_ms = now_ms
         self._local = local
         self._receipts = receipts
 
     def follows_acknowledgement(self, suspect: Suspect) -> bool:
-        """Was the suspect acknowledged in time on this very connection? Then its record need not be read."""
+        """Return whether the suspect was acknowledged in time on this connection. If so, its record need not be read."""
         same_connection = suspect.sender is not None and suspect.sender.response.reply is self._reply
         return same_connection and not suspect.silent_ms and not self._receipts
 
     def was_overtaken(self, suspect: Suspect, record: Record) -> bool:
-        """Is this an abandoned attempt that arrives after its own retry?"""
+        """Return whether this is an abandoned attempt that arrives after its own retry."""
         (host, born_ms), (later_host, later_ms) = self.send, _latest(suspect, record)
         same_machine = host[:-_PORT_BYTES] == later_host[:-_PORT_BYTES]
-        in_order = host == later_host and not self._receipts  # later sends pass one that waits for receipts
+        in_order = host == later_host and not self._receipts  # later sends overtake one that waits for receipts
         if born_ms > later_ms or in_order or not same_machine:
             return False
         if later_ms - born_ms >= PATIENCE_MS or self._reply.closed:
@@ -117,15 +119,15 @@ class Resend:
         return node_id is not None and self._receipt(node_id, self.send, record) == MISSED
 
     def is_retry_of(self, suspect: Suspect, record: Record) -> bool:
-        """Was this send made while its client had no acknowledgement for the suspect?"""
+        """Return whether this send was made while its client had no acknowledgement for the suspect."""
         if suspect.silent_ms == math.inf:
             return True
         sender, latest = suspect.sender, _latest(suspect, record)
-        # By the client's own clock, which does not count what a request had to wait on its way here.
+        # Use the client's clock, which excludes the time that a request spent in transit.
         between_ms = self.send[1] - latest[1]
         responded_ms = None if sender is None else sender.response.responded_ms
         if self._receipts and responded_ms is not None and responded_ms > self._now_ms and between_ms >= PATIENCE_MS:
-            return True  # the response went out while this send waited for receipts
+            return True  # the response was sent while this send waited for receipts
         if sender is not None and suspect.silent_ms:
             waited_ms = suspect.silent_ms - sender.admitted_ms
             if responded_ms is None and max(between_ms, waited_ms) >= PATIENCE_MS:
@@ -150,50 +152,50 @@ class Resend:
 
 
 def _crossed(between_ms: int, waited_ms: float) -> bool:
-    """Was a send made before the late response to the previous one went out? Both times are rounded."""
+    """Return whether a send was made before the late response to the previous one was sent. Both times are rounded."""
     return PATIENCE_MS <= between_ms < waited_ms - 1
 
 
 def _latest(suspect: Suspect, record: Record) -> SendId:
-    """The latest request for the suspect."""
+    """Return the latest request for the suspect."""
     retry = None if suspect.sender is None else suspect.sender.retry
     return retry or (record.born_host, record.born_ms)
 
 
 class TermTails:
-    """The last entries of every earlier leader: those of which it is not known that their leader answered them.
+    """The last entries of each earlier leader, for which it is unknown whether that leader sent responses.
 
-    A leader answers an entry in the turn in which it learns that it is committed, before it tells any other replica.
-    So an entry was answered when its own leader named it as committed: in the commit hint of a later entry, or to this
-    replica while it followed. The answer also arrived if that leader's process ended, since its machine still sends
-    what was written; a leader that was cut off may have lost its newest answers.
+    A leader responds for an entry in the turn in which it learns of the commit, before it informs any other replica. So
+    the responses were sent if the entry's own leader announced it as committed, either in the commit hint of a later
+    entry or directly to this replica as its follower. They also arrived if that leader's process exited, because its
+    kernel still sends what was written. A leader that was partitioned may have lost its most recent responses.
     """
 
     def __init__(self) -> None:
         self._term = 0
         self._responded_end = 0
-        """Of the newest term: the position up to which its leader answered."""
+        """The position up to which the leader of the newest term has responded."""
         self._open: deque[tuple[int, int]] = deque()
         """Index and end of the entries after that position."""
         self._tails: deque[tuple[int, int]] = deque(maxlen=_TAILS_MAX)
         self._responded_runs: deque[tuple[int, int, int, int]] = deque()
-        """When the leader's word reached this replica, with start, end and index of the entry: the newest ones."""
+        """(time at which the leader's announcement reached this replica, start, end, index) of the newest entries."""
         self._hints: deque[tuple[int, int]] = deque(maxlen=_DISCONNECTED_MAX)
         """Log time and commit hint of the newest entries."""
         self.relaying = range(0)
-        """Positions that the leader before this replica answered last."""
+        """The positions for which the previous leader responded last."""
 
     def applied(
         self, index: int, end: int, term: int, commit_hint: int, log_ms: int, now_ms: int, *, led: bool
     ) -> None:
-        """An entry was applied. `led`: its own leader lives, and said that the entry is committed."""
+        """Record an applied entry. `led` means that its own leader is alive and announced it as committed."""
         if term != self._term:
             self.close()
             self._term = term
         if led:
             responded = self._responded_runs
             responded.append((now_ms, self._responded_end, end, index))
-            # A replica that catches up learns of old entries late. The log shows that they were answered long ago.
+            # A replica that is catching up applies old entries late. The log shows that their responses are old too.
             hints, responded_long_ago = self._hints, 0
             hints.append((log_ms, commit_hint))
             while log_ms - hints[0][0] > _ON_ITS_WAY_MS:
@@ -208,20 +210,20 @@ class TermTails:
             self._responded_end = self._open.popleft()[1]
 
     def broke_off(self, heard_ms: int) -> None:
-        """The leader fell silent: it was last heard at `heard_ms`."""
+        """Record that the leader went silent after its last message at `heard_ms`."""
         late = [start for responded_ms, start, _, _ in self._responded_runs if heard_ms - responded_ms < _ON_ITS_WAY_MS]
         if late:
             self._tails.append((late[0], self._responded_runs[-1][2]))
 
     def succeeded(self, now_ms: int) -> None:
-        """This replica is the next leader."""
+        """Record that this replica is the next leader."""
         responded = self._responded_runs
         self.relaying = (
             range(responded[0][1], responded[-1][2]) if responded and now_ms - responded[-1][0] <= LOSS_MS else range(0)
         )
 
     def close(self) -> None:
-        """The newest leader is gone: what it has not answered it will not answer."""
+        """Record that the newest leader is gone, and will never send its outstanding responses."""
         if self._open:
             end = self._open[-1][1]
             self._tails.append((self._responded_end, end))
@@ -235,7 +237,7 @@ class TermTails:
 
 
 _Range = tuple[int, int, Response | RunResponse, int]
-"""Neighbouring records: first position, end, the answer that says that they are stored, and the time of admission."""
+"""Adjacent records: first position, end, the response that acknowledges them, and the time of admission."""
 
 
 class _Entry(NamedTuple):
@@ -245,9 +247,10 @@ class _Entry(NamedTuple):
 
 
 class Unheard:
-    """What the clients of this term's messages, and of earlier terms' last ones, know. One per leadership.
+    """Tracks which responses clients may have missed, for this term and the tails of earlier terms. One per term.
 
-    Times are this replica's wall clock, never the log's time: that may come from a predecessor's faster clock.
+    Times are from this replica's wall clock. Log time is never used, because it may come from a predecessor's faster
+    clock.
     """
 
     def __init__(self, began: int, tails: TermTails, earlier: dict[int, list[int]], clock: Clock) -> None:
@@ -256,29 +259,29 @@ class Unheard:
         """Position of the term's first entry."""
         self._tails = tails
         self._earlier = earlier
-        """Id key → positions before the newest one, of messages whose clients had not heard when the next came."""
+        """Id key → positions of earlier messages with that id that were unacknowledged when the next one arrived."""
         self._entries: list[_Entry] = []
         self._retried: dict[int, LastSend] = {}
-        """Position → the newest repeat of its message."""
+        """Position → the latest retry of its message."""
         self._disconnected: deque[range] = deque([tails.relaying], maxlen=_DISCONNECTED_MAX)
-        """Positions whose answers may have ended with the process that relayed them."""
+        """Positions whose responses may have been lost with the process that relayed them."""
         self._pruned_ms = 0
 
     def at_entry(self, position: int, now_ms: int) -> None:
-        """The ranges that follow belong to an entry that begins here."""
+        """Attribute the following ranges to an entry that starts at `position`."""
         if self._entries and self._entries[-1].position == position:
-            return  # opened before for a request that was refused
+            return  # already opened, for a request that was rejected
         if abs(now_ms - self._pruned_ms) >= 1_000:
             self._pruned_ms = now_ms
             self._prune(now_ms)
         self._entries.append(_Entry(position, now_ms, []))
 
     def add(self, first: int, end: int, response: Response | RunResponse) -> None:
-        """Records of the entry that grows, and their pending answers."""
+        """Track a range of records in the open entry, and its pending response."""
         self._entries[-1].ranges.append((first, end, response, self._clock.wall_ms()))
 
     def disconnected(self, through: Callable[[object], bool], now_ms: int) -> None:
-        """A connection that relayed answers has ended; `through` says of an answer's `reply` whether it goes there."""
+        """Record that a relaying connection has closed. `through` returns whether a response's `reply` uses it."""
         self._disconnected.extend(
             range(first, end)
             for entry in self._entries
@@ -288,7 +291,7 @@ class Unheard:
         )
 
     def suspects(self, key: int, newest: int, applied_end: int, now_ms: int, *, relayed: bool) -> list[Suspect]:
-        """The messages with this id key that may be sent again, the oldest first. The last one is always `newest`."""
+        """Return the messages with this id key that may be resent, oldest first. The last one is always `newest`."""
         earlier = [self._suspect(position, applied_end, now_ms, relayed) for position in self._earlier.pop(key, ())]
         forwarded = [
             each for each in earlier if not each.silent_ms and each.sender and _forwarded_by(each.sender.response.reply)
@@ -300,11 +303,11 @@ class Unheard:
         return [*found, self._suspect(newest, applied_end, now_ms, relayed)]
 
     def followed(self, key: int, newest: int) -> None:
-        """Another message with the id is stored, though the client of the newest has not heard of that one."""
+        """Keep `newest` as a suspect: another message with its id was stored while it was unacknowledged."""
         self._earlier.setdefault(key, []).append(newest)
 
     def repeated(self, position: int, response: Response, retry: SendId) -> None:
-        """A repeat came: from now on its client waits for this message's answer."""
+        """Record a retry. Its client now waits for this response instead of the original one."""
         self._retried[position] = LastSend(response, self._clock.wall_ms(), retry)
 
     def _suspect(self, position: int, applied_end: int, now_ms: int, relayed: bool) -> Suspect:
@@ -334,7 +337,7 @@ class Unheard:
         return self._entries[at - 1] if at else None
 
     def _prune(self, now_ms: int) -> None:
-        """Forget what no client asks for any more."""
+        """Drop the entries that are too old for a client to retry."""
         entries, count = self._entries, 0
         for entry in entries:
             age_ms = abs(now_ms - entry.opened_ms)  # the clock may have been set back

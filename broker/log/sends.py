@@ -1,22 +1,22 @@
-"""Admission of messages: the one way by which they become records of the open batch, each stored once.
+"""Admission of messages: the only way in which they become records of the open batch, each stored once.
 
-In one step, with nothing awaited, messages get their queue offsets and positions from the leader view and are packed,
-and their success response is encoded. A message costs no task, future or event. The input is a *run*: messages that lie
-back to back in one entry. The steps are the same for every run:
+In one step, without any `await`, messages get their queue offsets and positions from the leader's view and are packed,
+and their success response is encoded. A message costs no task, future or event. The input is a *run* of messages that
+are consecutive in one entry. Every run goes through the same steps:
 
 1. **Deduplicate**, by the producer's sequence numbers (`broker.log.sequences`) or by unique ids
    (`broker.log.duplicates`).
-2. **Route**: topic (created by the same entry where that is allowed), queue, size. A refusal leaves nothing behind.
-3. **Place** (`_place`), the only loop that assigns queue offsets and positions, and records the numbers and ids by
-   which duplicates are found.
+2. **Route**: check the topic (which the same entry creates, if allowed), queue and size. A rejection has no effect.
+3. **Place** (`_place`). This is the only loop that assigns queue offsets and positions, and it records the sequence
+   numbers and ids for deduplication.
 
 Runs come from:
 
-- `put`, `put_elements`: one send, a message or a batch for one queue, all or none.
-- `put_atomic`: a client's messages of several topics, all or none. The log of a replica group holds all its topics; a
-  broker with a log for each topic needs a transaction coordinator for this.
+- `put`, `put_elements`: one send of a message or a batch to one queue, stored atomically.
+- `put_atomic`: a client's messages for several topics, stored atomically. This is simple because one log holds all
+  topics of a replica group. A broker with a log per topic would need a transaction coordinator.
 - `put_own`: the broker's own messages (delayed, retried, committed), with the ops that belong to them.
-- `put_each`: the same for the commits of one read, which have a response each.
+- `put_each`: the same for the transaction commits of one read, each of which has its own response.
 - `place_run`: the plain sends of one read (`broker.log.plain_sends`).
 """
 
@@ -77,9 +77,11 @@ if TYPE_CHECKING:
 __all__ = ["Sends"]
 
 Pack = Callable[[int, dict[int, int], Callable[[int], int], int, bytes], tuple[list[bytes], Sequence[Placed]]]
-"""Makes the records of messages that are back to back, and says where they lie. Given are the position of the first,
-the next offsets of the queues that the run has touched (kept up to date by this), a function for those of all others,
-store time and store host."""
+"""A function that packs consecutive messages and returns their records and locations.
+
+Its arguments are the position of the first record, the next offsets of the queues that the run has already used (which
+it updates), a function for the next offset of any other queue, the store time and the store host.
+"""
 
 
 class Sends:
@@ -97,19 +99,18 @@ class Sends:
     # --- one send
 
     def put(self, req: PutMessage, response: Response | None) -> None:
-        """Admit one message: a batch of one."""
+        """Admit one message, as a batch of one. See `put_elements`."""
         self.put_elements(req, (BatchElement(bytes(req.body), req.properties, req.flag),), response)
 
     def put_elements(self, head: PutMessage, elements: Elements, response: Response | None) -> None:
-        """Admit messages of one topic: all in one entry and one queue, or none. The answer goes out when the entry is
-        acknowledged.
+        """Admit messages for one queue atomically, in one entry. The response is sent when the entry is acknowledged.
 
-        Raises `Refused` (with the code for the client), `NotLeading` or `Overloaded`; then nothing is stored.
+        Raises `Refused` (with the code for the client), `NotLeading` or `Overloaded`, in which case nothing is stored.
         """
         term = self.leader_term.leading
         sequence = head.sequence
         if not elements:
-            raise illegal("a batch without an element")
+            raise illegal("the batch is empty")
         if sequence is not None:
             if self.duplicates.lookups.holds(sequence[0]):
                 self.duplicates.lookups.hold(sequence[0], PendingSend(head, elements, response))
@@ -138,7 +139,7 @@ class Sends:
         self._put_all(term, head, elements, response, keys, {})
 
     def plain_batch(self, head: PutMessage, raw: bytes) -> RecordBatch | None:
-        """The elements of a batch, compiled; None: they are not plain, or this is not possible here."""
+        """Parse a batch with the compiled module. Return None if it is not plain or the module cannot be used."""
         if not self.compiled or len(head.born_host) != V4_BYTES:
             return None
         (make,) = PLAIN
@@ -153,9 +154,9 @@ class Sends:
         keys: Sequence[int | None],
         places: Mapping[int, StoredAt],
     ) -> None:
-        """Store the elements that have no place yet, in one entry, and answer for all of them.
+        """Store the elements that are not in `places` in one entry, and respond for all elements.
 
-        `keys`: id keys to enter, one for each element, or none at all.
+        `keys` holds the id key to record for each element, or is empty.
         """
         fresh: Sequence[int] = ()
         new = elements
@@ -173,7 +174,7 @@ class Sends:
             term, ((head, new),), RUN_BYTES if head.mark is None else RUN_BYTES + MARK_BYTES, numbers, keys
         )
         if head.mark is not None:
-            assert len(stored) == 1, "a mark belongs to one message"
+            assert len(stored) == 1, "a mark requires a single message"
             self._add_mark(term, batch, head.mark(*stored[0]))
         if response is None or response.oneway:
             return
@@ -189,16 +190,17 @@ class Sends:
     # --- several topics
 
     def put_atomic(self, reqs: Sequence[PutMessage], sequence: Sequenced | None, response: Response | None) -> None:
-        """Messages of any topics, each with a queue of its own choice, in one entry. Raises as `put` does.
+        """Admit messages for any topics and queues in one entry. Raises the same errors as `put`.
 
-        They take consecutive sequences of their producer; neighbours in one queue are one run in the producer table, so
-        a repeated request is recognised run by run. Its first run decides: an entry is there or it is not.
+        They use consecutive sequence numbers of their producer. Adjacent messages for one queue form one run in the
+        producer table, so a retry is matched run by run. The first run decides whether it is a duplicate, because an
+        entry is stored atomically.
         """
         term = self.leader_term.leading
         sizes = run_sizes(reqs)
         if sequence is not None:
             if self.duplicates.lookups.holds(sequence[0]):
-                raise Overloaded("an earlier message of this producer is being looked up")
+                raise Overloaded("a duplicate lookup for an earlier message of this producer is in progress")
             result, state, expected = validate_sequence(term, sequence, sizes[0], len(sizes))
             if result is SequenceResult.DUPLICATE:
                 self.duplicates.respond_to_atomic_duplicate(state, reqs, sizes, sequence[2], response)
@@ -224,17 +226,17 @@ class Sends:
         mark: Callable[[int, int, int], Op] | None,
         settled: Callable[[WriteOutcome], None] | None,
     ) -> None:
-        """Messages of the broker's own, of any topics, and ops. Not judged for duplicates.
+        """Admit the broker's own messages for any topics, together with ops. They are not deduplicated.
 
-        `mark` makes one more op from queue, queue offset and position of the first message. `settled` is told the
-        outcome of the entry. The topics must exist or be created by `ops`. Raises as `put` does.
+        `mark` builds one more op from the queue, queue offset and position of the first message. `settled` is called
+        with the outcome of the entry. The topics must exist or be created by `ops`. Raises the same errors as `put`.
         """
         term = self.leader_term.leading
         if not all(req.own and req.sequence is None for req in reqs):
-            raise illegal("only the broker's own messages may be put together")
+            raise illegal("only the broker's own messages can be written together")
         check_ops(ops, term.view.tables.settings.feature_level)
         if any(isinstance(op, TopicDel | GroupDel) for op in ops):
-            raise illegal("deleting is an entry of its own")
+            raise illegal("a deletion cannot be written together with messages")
         parts = [(req, _alone(req)) for req in reqs]
         batch, stored = self._store(term, parts, OWN_BYTES + MARK_BYTES, ops=ops, creates=False)
         if mark is not None:
@@ -245,7 +247,7 @@ class Sends:
             batch.responses.append((response, self._responses.stored(response, stored)))
 
     def put_each(self, sends: Sequence[tuple[PutMessage, Response]]) -> None:
-        """The broker's own messages in one entry, each with its `mark` and its own response. Raises as `put` does."""
+        """Admit the broker's own messages in one entry, each with its own `mark` and response. Raises like `put`."""
         term = self.leader_term.leading
         parts = [(req, _alone(req)) for req, _ in sends]
         batch, stored = self._store(term, parts, OWN_BYTES + MARK_BYTES * len(sends), creates=False)
@@ -254,7 +256,7 @@ class Sends:
             if not response.oneway:
                 batch.responses.append((response, self._responses.stored(response, (place,))))
 
-    # --- into the batch
+    # --- adding to the batch
 
     def _store(
         self,
@@ -267,18 +269,20 @@ class Sends:
         *,
         creates: bool = True,
     ) -> tuple[OpenBatch, Sequence[Placed]]:
-        """Put messages into one entry: each part to one queue, after `ops` and the topics that have to be created.
+        """Add messages to one entry, after `ops` and the ops that create missing topics. Each part goes to one queue.
 
-        Several parts have one message each. `beside`: upper bound of what is added beside records and ops; `numbers`,
-        `keys`: see `_place`. Returns the batch and where each message is, as clients number queues and offsets. Raises
-        `Refused` or `Overloaded`; then nothing has changed.
+        If there are several parts, each has one message. `beside` is an upper bound on the bytes added apart from
+        records and ops. See `_place` for `numbers` and `keys`.
+
+        Returns the batch and each message's location, with the queue numbers and offsets that clients see. Raises
+        `Refused` or `Overloaded`, in which case nothing has changed.
         """
         view, config = term.view, self.leader_term.config
         known = {op.name.encode(): topic_of(op) for op in ops if isinstance(op, TopicPut)} if ops else {}
         created: list[TopicPut] = []
         need, count = beside, 0
         packs: list[Pack] = []
-        renumbered: dict[int, Topic] = {}  # by the index of the part
+        renumbered: dict[int, Topic] = {}  # keyed by the index of the part
         for head, elements in parts:
             topic = head.topic
             info = known[topic] if topic in known else view.topic(topic)
@@ -298,7 +302,10 @@ class Sends:
             queue_id = number
             if info.renumbers:
                 if (physical := info.physical(number)) is None:
-                    raise Refused(ResponseCode.NOT_LEADER_FOR_QUEUE, f"queue {number} of {info.name} is not open here")
+                    raise Refused(
+                        ResponseCode.NOT_LEADER_FOR_QUEUE,
+                        f"queue {number} of {info.name} is not writable on this replica group",
+                    )
                 queue_id, renumbered[len(packs)] = physical, info
             if head.refusal is not None:
                 raise head.refusal
@@ -314,7 +321,7 @@ class Sends:
                 for element in elements:
                     properties = len(element.properties)
                     if properties > MAX_BYTES:
-                        raise illegal(f"properties of {properties} bytes; at most {MAX_BYTES}")
+                        raise illegal(f"the properties have {properties} bytes; the limit is {MAX_BYTES}")
                     need += len(element.body) + properties
             packs.append(partial(self._pack, head, elements, info, queue_id))
         encoded: list[bytes] = []
@@ -327,7 +334,7 @@ class Sends:
             stored = self._place(term, batch, packs, numbers, keys, (ops, encoded), own=parts[0][0].own)
         except (BadRequest, struct.error) as problem:
             term.batches.discard_empty()
-            raise illegal(f"the message fits no record: {problem}") from None
+            raise illegal(f"cannot encode the message as a record: {problem}") from None
         if not renumbered:
             return batch, stored
         if len(parts) == 1:
@@ -357,7 +364,7 @@ class Sends:
                 self.ids.new_ids(elements.without_id), head.topic, queue_id, offset, position, sys_flag, head.born_ms,
                 head.born_host, store_ms, store_host, head.reconsume_times,
             )  # fmt: skip
-        elif len(elements) == 1:  # most messages that come here
+        elif len(elements) == 1:  # the common case
             (element,) = elements
             record = pack_record(
                 topic=head.topic, queue_id=queue_id, queue_offset=offset, position=position, flag=element.flag,
@@ -397,10 +404,10 @@ class Sends:
         *,
         own: bool = False,
     ) -> list[Placed]:
-        """Give messages their places in a batch that has room for them, and note by what a repeat will find them.
+        """Assign offsets and positions in a batch with reserved capacity, and record the data for deduplication.
 
-        `numbers`: the sequence of each run of neighbours in one queue, and its size. `keys`: an id key for each
-        message, or none at all. Raises what a `Pack` raises; then nothing has changed.
+        `numbers` holds the sequence and size of each run of adjacent messages in one queue. `keys` holds an id key for
+        each message, or is empty. If a `Pack` raises, the error propagates and nothing has changed.
         """
         view = term.view
         at, store_ms, store_host = batch.at, term.now(), self.leader_term.config.store_host
@@ -432,7 +439,7 @@ class Sends:
         return places
 
     def add_marks(self, term: Term, batch: OpenBatch, reqs: Sequence[PutMessage], places: Sequence[Placed]) -> None:
-        """Add the ops of messages that were just placed, with `MARK_BYTES` reserved for each."""
+        """Add the ops of messages that were just placed. `MARK_BYTES` must have been reserved for each."""
         for req, place in zip(reqs, places, strict=True):
             if req.mark is not None:
                 self._add_mark(term, batch, req.mark(*place))
@@ -453,17 +460,17 @@ class Sends:
         numbers: Sequence[tuple[Sequenced, int]],
         keys: Sequence[int | None],
     ) -> list[Placed]:
-        """Place new plain sends (`broker.log.plain_sends`) in a batch that has room for them."""
+        """Place new plain sends (`broker.log.plain_sends`) in a batch with reserved capacity."""
         return self._place(term, batch, (pack,), numbers, keys)
 
     @property
     def compiled(self) -> bool:
-        """Is the module there, and are this broker's address and stamp such as plain records hold?"""
+        """Whether the compiled module is installed and supports this broker's address and stamp."""
         config = self.leader_term.config
         return make_run is not None and len(config.store_host) == V4_BYTES and len(config.stamp) <= STAMP_MAX
 
     def _queue(self, info: Topic, number: int, *, own: bool) -> int:
-        """A queue for a request that names none, or none to write to. Raises `Refused`."""
+        """Choose a queue for a request that names none, or one outside the writable range. Raises `Refused`."""
         if number < 0:
             self._rotation += 1
             choices = info.writable_queues or (0,)
@@ -471,7 +478,7 @@ class Sends:
         if number < info.queue_count:
             return number
         if own and info.write_count:
-            # It waited for its time or its commit, and an operator took this queue away meanwhile.
+            # An operator removed this queue while the message waited for its delivery time or its commit.
             return number % info.write_count
         raise Refused(
             ResponseCode.INVALID_PARAMETER,

@@ -1,4 +1,4 @@
-"""Validation of the sequence numbers that trimq's producers give their sends."""
+"""Validation of the sequence numbers that trimq's producers assign to their sends."""
 
 from __future__ import annotations
 
@@ -27,8 +27,11 @@ __all__ = ["run_sizes", "validate_sequence"]
 def validate_sequence(
     term: Term, sequence: Sequenced, count: int, runs: int = 1
 ) -> tuple[SequenceResult, ProducerState | None, int]:
-    """The verdict on a numbered send of `count` messages that makes so many runs, its producer's state, and the number
-    that is expected next. Raises `Refused` for a producer that settles nothing."""
+    """Validate a numbered send of `count` messages in `runs` runs.
+
+    Returns the result, the producer's state and the next expected sequence number. Raises `Refused` if the producer has
+    too many unsettled runs.
+    """
     pid, epoch, first, floor = sequence
     state = term.view.producers.find(pid)
     result, expected = validate(state, epoch, first, count, floor)
@@ -40,7 +43,7 @@ def validate_sequence(
 
 
 def run_sizes(reqs: Sequence[PutMessage]) -> list[int]:
-    """How many neighbours lie in one queue, from the first message on."""
+    """Return the lengths of the runs of adjacent messages for the same queue."""
     sizes: list[int] = []
     last: tuple[bytes, int] | None = None
     for req in reqs:

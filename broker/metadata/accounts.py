@@ -1,7 +1,7 @@
-"""The accounts of a replica group, and who changed what: functions of ops 37 to 39.
+"""The accounts of a replica group and their audit trail, derived from ops 37 to 39.
 
-They are entries of the log, so that all replicas know them, in the same order, and a new leader knows no less than the
-one before. Each change comes with a line for the trail (`Audited`), in the same entry.
+They are stored in the log, so all replicas apply the changes in the same order, and a new leader has every change that
+its predecessor had. Each change is written in one entry with its line of the audit trail (`Audited`).
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from broker.metadata.op_fields import (
 __all__ = ["TRAIL_MAX", "AccountDel", "AccountPut", "Accounts", "Audited", "Done"]
 
 TRAIL_MAX: Final = 10_000
-"""Lines that are kept; older ones go."""
+"""The number of audit lines to keep. Older ones are dropped."""
 
 
 @dataclass(frozen=True, slots=True)
 class AccountPut:
-    """Create an account, or replace everything about it."""
+    """Create an account, or replace it entirely."""
 
     code: ClassVar[int] = 37
     account: Account
@@ -70,14 +70,14 @@ class AccountDel(Encodable, frozen=True):
 
 
 class Audited(Encodable, frozen=True):
-    """An admin did something. Its time is the entry's."""
+    """Record an administrative action, at the entry's log time."""
 
     code: ClassVar[int] = 39
     account: str
-    """"" while there were no accounts."""
+    """Empty if no accounts existed at the time."""
     address: str
     what: str
-    """Without secrets."""
+    """A description of the action, without secrets."""
 
 
 def _texts(raw: Iterable[Raw]) -> tuple[str, ...]:
@@ -85,7 +85,7 @@ def _texts(raw: Iterable[Raw]) -> tuple[str, ...]:
 
 
 class Done(NamedTuple):
-    """A line of the trail."""
+    """A line of the audit trail."""
 
     at_ms: int
     account: str
@@ -94,7 +94,7 @@ class Done(NamedTuple):
 
 
 class Accounts:
-    """Accounts by name, and the trail."""
+    """Accounts by name, and the audit trail."""
 
     __slots__ = ("by_name", "trail")
 

@@ -1,8 +1,8 @@
-"""When accounts and consumer groups last changed, and when they and topics were last deleted.
+"""The times at which accounts and consumer groups last changed, and at which they and topics were last deleted.
 
-Catalog entries travel between replica groups, and these times decide which of two is newer and whether one was deleted
-since. They are a function of ops that every version writes. What is older than a snapshot without this table has the
-time 0.
+Catalog entries are copied between replica groups. These times decide which of two entries is newer, and whether one has
+since been deleted. They are derived from ops that every version writes. Anything older than a snapshot without this
+table has time 0.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ __all__ = ["DELETIONS_MAX", "TIMED_OPS", "ChangeTimes", "configured"]
 
 TIMED_OPS: Final = frozenset({AccountPut, AccountDel, GroupPut, GroupDel, TopicDel})
 DELETIONS_MAX: Final = 10_000
-"""Of each kind; older ones are forgotten."""
+"""The number of deletions to keep for each kind. Older ones are dropped."""
 
 
 def configured(settings: Mapping[str, Scalar]) -> dict[str, Scalar]:
-    """The settings that an operator has given a consumer group; none if its first use created it."""
+    """Return the settings that an operator gave a consumer group. Empty if it was created automatically."""
     return {key: value for key, value in settings.items() if not key.startswith(SINCE)}
 
 
@@ -38,10 +38,11 @@ class ChangeTimes:
     def __init__(self) -> None:
         self.changed: dict[str, dict[str, int]] = {ACCOUNT: {}, CONSUMER_GROUP: {}}
         self.deleted: dict[str, dict[str, int]] = {ACCOUNT: {}, CONSUMER_GROUP: {}, TOPIC: {}}
-        """Oldest first. A name stays when it is used again: other replica groups may still have the old one."""
+        """Oldest first. A name is kept when it is reused, because other replica groups may still have the old object.
+        """
 
     def apply(self, op: Op, tables: Tables, log_time: int) -> None:
-        """Call it with each of `TIMED_OPS` before that is applied to `tables`."""
+        """Record one of `TIMED_OPS`. Call this before the op is applied to `tables`."""
         match op:
             case AccountPut(account=account):
                 self._change(ACCOUNT, account.name, log_time)

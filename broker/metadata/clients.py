@@ -1,17 +1,21 @@
-"""Connected clients: their consumer and producer groups, and what they subscribe to.
+"""Connected clients: their consumer and producer groups, and their subscriptions.
 
-Heartbeats fill the table, closed connections and silence empty it. It is what *this* replica sees; the part of it that
-must survive a failover (who belongs to a consumer group) is logged as op 9 by the member service. Nothing here waits,
-reads a clock or sends: every method takes `now` (monotonic seconds) and returns which groups changed.
+Heartbeats add clients to the table. Closed connections and timeouts remove them. The table holds only what *this*
+replica sees. The part that must survive a failover, the membership of consumer groups, is logged as op 9 by the member
+service. Nothing here blocks, reads a clock or sends: callers pass `now` (monotonic seconds), and methods return the
+groups that changed.
 
-Subscriptions are kept per member, not last writer wins: two members of one group with different subscriptions each get
-what they asked for, and the table says so once (`conflicts`), where RocketMQ silently lets the newest heartbeat decide.
+Subscriptions are kept per member. Two members of one group with different subscriptions each get what they subscribed
+to, and the table reports the difference (`conflicts`). In RocketMQ, the latest heartbeat silently wins.
 
-**Mistakes that silently lose messages** are found here: members of one consumer group that subscribe differently, and
-one client id used twice. Queues are shared among the members of a group by their ids. If two members want different
-messages, each queue brings only what its present owner wants, and the rest is passed by for good; if two processes have
-one id, both take the same queues, and the others have no reader. RocketMQ lets both happen without a word. Here they
-are found, said once, counted, and refused where `strictSubscription=true` asks for that.
+This module detects two **mistakes that silently lose messages**. Queues are assigned to the members of a group by
+client id, so:
+
+- If two members subscribe differently, each queue delivers only what its current owner subscribed to, and the other
+  messages are skipped permanently.
+- If two processes use one client id, both read the same queues, and other queues have no consumer.
+
+RocketMQ reports neither. trimq logs each once, counts it, and rejects it if `strictSubscription=true` is set.
 """
 
 from __future__ import annotations
@@ -41,15 +45,15 @@ __all__ = [
 
 
 NOT_SUBSCRIBED = "not subscribed"
-"""In `differences`, for a member that does not read a topic."""
+"""The value in `differences` for a member that does not subscribe to a topic."""
 IDS_MAX = 64
-"""Client ids of one connection that are watched."""
+"""The maximum number of client ids tracked per connection."""
 
 Wanted = Mapping[str, Hashable]
-"""Topic → what is wanted of it, so that equal subscriptions compare equal however they are written."""
+"""Topic → normalised subscription, so that equivalent subscriptions compare equal."""
 
 SILENCE_S = 120.0
-"""A client that says nothing for so long is gone (Java brokers use the same figure)."""
+"""A client expires after this long without a heartbeat, as on RocketMQ's brokers."""
 
 
 class _Subscribed(Protocol):
@@ -62,7 +66,7 @@ class _Subscribed(Protocol):
 
 
 def wanted_of(subscriptions: Iterable[_Subscribed]) -> dict[str, tuple[str, str]]:
-    """Topic → (kind, expression in one spelling): `B || A` and `A||B` are the same."""
+    """Return topic → (expression type, normalised expression). `B || A` and `A||B` give the same result."""
     return {each.topic: (each.expression_type or "TAG", _spelled(each)) for each in subscriptions}
 
 
@@ -78,7 +82,10 @@ def _spelled(subscription: _Subscribed) -> str:
 
 
 def differences(members: Mapping[str, Mapping[str, tuple[str, str]]]) -> dict[str, tuple[str, ...]]:
-    """Topic → the different things that the members (by client id) want of it; empty when all want the same."""
+    """Return topic → the members' distinct subscriptions, for the topics where they differ.
+
+    `members` is keyed by client id.
+    """
     topics = sorted({topic for wanted in members.values() for topic in wanted})
     found: dict[str, tuple[str, ...]] = {}
     for topic in topics:
@@ -96,29 +103,32 @@ def _describe(wanted: tuple[str, str] | None) -> str:
 
 
 class Doubles:
-    """Which client ids are used over several connections at the same time.
+    """Detects client ids that are in use on several connections at the same time.
 
-    A client that reconnects leaves an old connection behind for a while, but says nothing on it any more. So an id is
-    doubled when the older connection speaks after the newer one began.
+    A client that reconnects leaves its old connection open for a while, but no longer sends on it. So an id counts as a
+    duplicate only if the older connection uses it after the newer one first did.
     """
 
     def __init__(self) -> None:
         self._spoken: dict[str, dict[object, tuple[float, float]]] = {}
-        """Client id → connection → when it first and last spoke, oldest first."""
+        """Client id → connection → times of first and last use, oldest connection first."""
         self._ids: dict[object, dict[str, None]] = {}
 
     def spoke(self, client_id: str, link: object, now: float) -> None:
-        """A client says over a connection that this is its id."""
+        """Record that a connection used this client id."""
         ids = self._ids.setdefault(link, {})
         if client_id not in ids and len(ids) >= IDS_MAX:
-            return  # no client of this world: it is watched no further
+            return  # no real client has this many ids, so stop tracking
         ids[client_id] = None
         links = self._spoken.setdefault(client_id, {})
         first, _ = links.get(link, (now, now))
         links[link] = (first, now)
 
     def closed(self, link: object) -> None:
-        """A connection ended. (Leaving a group is no reason: a refused client would be a newcomer each time.)"""
+        """Forget a closed connection.
+
+        Leaving a group does not do this, or a rejected client would count as new on every attempt.
+        """
         for client_id in self._ids.pop(link, {}):
             links = self._spoken[client_id]
             del links[link]
@@ -126,7 +136,7 @@ class Doubles:
                 del self._spoken[client_id]
 
     def others(self, client_id: str, link: object) -> bool:
-        """Is this connection the younger one of a doubled id?"""
+        """Return whether an older connection is also using this connection's client id."""
         links = self._spoken.get(client_id, {})
         mine = links.get(link)
         return mine is not None and any(
@@ -134,7 +144,7 @@ class Doubles:
         )
 
     def all(self) -> list[str]:
-        """All doubled ids, sorted."""
+        """Return all duplicate ids, sorted."""
         return sorted(
             client_id
             for client_id, links in self._spoken.items()
@@ -143,7 +153,7 @@ class Doubles:
 
 
 class ClientLink(Protocol):
-    """The connection a client is reached by. Two links are the same when they are the same object."""
+    """The connection to a client. Links are compared by identity."""
 
     peer: str
 
@@ -152,15 +162,17 @@ class ClientLink(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class DeclaredSubscription:
-    """One topic that a consumer wants, and which of its messages."""
+    """A consumer's subscription to one topic, with its filter."""
 
     topic: str
     expression: str
     expression_type: str
     version: int
     filter: TagFilter | None
-    """None: it is no tag expression (`problem` says what is wrong with it, if anything). SQL92 is compiled by the first
-    pull that needs it, so that a heartbeat full of it costs nothing."""
+    """None unless the expression is a valid tag expression. `problem` holds the parse error, if any.
+
+    SQL92 is compiled by the first pull that needs it, so that it adds no cost to a heartbeat.
+    """
     problem: str = ""
 
     @classmethod
@@ -191,14 +203,17 @@ class Consumer:
     _wanted: dict[str, tuple[str, str]] | None = field(default=None, repr=False, compare=False)
 
     def wanted(self) -> dict[str, tuple[str, str]]:
-        """What it wants of each topic; retry topics, which only some clients name, left out. Do not change it."""
+        """Return the normalised subscriptions by topic. Do not modify the result.
+
+        Retry topics are omitted, because only some clients list them.
+        """
         if self._wanted is None:
             wanted = (each for topic, each in self.subscriptions.items() if not group_of_retry(topic))
             self._wanted = wanted_of(wanted)
         return self._wanted
 
     def follow(self, known: Consumer, given: Mapping[str, DeclaredSubscription] | None) -> bool:
-        """Take over what is known of the member on this connection, renewed by `given`. True when that changed it."""
+        """Inherit the subscriptions of this connection's `known` member, updated by `given`. Return True on a change."""
         self.subscriptions = known.subscriptions
         changed = given is not None and _replace(self.subscriptions, given)
         self._wanted = None if changed else known._wanted
@@ -228,7 +243,7 @@ class ConsumerGroup:
 
     @property
     def pulls(self) -> bool:
-        """Some members own queues, which they pull: who pops has to leave them alone."""
+        """Whether some members own queues and pull them. Pop consumers must leave those queues alone."""
         if self._pulls is None:
             self._pulls = any(member.consume_type != "CONSUME_POP" for member in self.members.values())
         return self._pulls
@@ -240,19 +255,19 @@ class ConsumerGroup:
         return any(retries in member.subscriptions for member in self.members.values())
 
     def pushes(self, topic: str) -> bool:
-        """Whether one of those members names this topic in its heartbeat."""
+        """Return whether a push member lists this topic in its heartbeat."""
         wanted = {retry_topic(self.name), topic}
         return any(wanted <= member.subscriptions.keys() for member in self.members.values())
 
     @property
     def client_ids(self) -> list[str]:
-        """Sorted. Do not change it."""
+        """The members' client ids, sorted. Do not modify the list."""
         if self._ids is None:
             self._ids = sorted({member.client_id for member in self.members.values()})
         return self._ids
 
     def changed(self) -> None:
-        """Members came, went or changed their ids."""
+        """Invalidate the cached values after members joined, left or changed their ids."""
         self._ids = self._pulls = None
 
     @property
@@ -264,7 +279,7 @@ class ConsumerGroup:
         return next(reversed(self.members.values()), None)
 
     def subscription(self, topic: str, link: ClientLink | None) -> DeclaredSubscription | None:
-        """What the member on `link` wants of `topic`; for an unknown link, the newest version any member holds."""
+        """Return the subscription to `topic` of the member on `link`, or else the newest of any member."""
         member = self.members.get(link) if link is not None else None
         if member is not None and (own := member.subscriptions.get(topic)) is not None:
             return own
@@ -272,7 +287,7 @@ class ConsumerGroup:
         return max(held, key=lambda subscription: subscription.version) if held else None
 
     def subscriptions(self) -> dict[str, DeclaredSubscription]:
-        """Topic → newest subscription over all members."""
+        """Return topic → the newest subscription of any member."""
         merged: dict[str, DeclaredSubscription] = {}
         for member in self.members.values():
             for topic, subscription in member.subscriptions.items():
@@ -281,7 +296,7 @@ class ConsumerGroup:
         return dict(sorted(merged.items()))
 
     def conflicts(self) -> dict[str, tuple[str, ...]]:
-        """Topic → the different things that members want of it (only topics where they differ).
+        """Return topic → the members' distinct subscriptions, for the topics where they differ.
 
         Members that pop may read different topics, since they own no queues.
         """
@@ -293,7 +308,7 @@ class ConsumerGroup:
         return {topic: texts for topic, texts in found.items() if sum(text != NOT_SUBSCRIBED for text in texts) > 1}
 
     def odd(self, newcomer: Consumer) -> dict[str, tuple[str, ...]]:
-        """Where a member, or a client that wants to be one, differs from the others."""
+        """Return the subscriptions in which a current or joining member differs from the others."""
         others = [each for each in self.members.values() if each.link is not newcomer.link]
         if not others:
             return {}
@@ -310,13 +325,13 @@ class ClientTable:
         self._by_id: dict[str, dict[ClientLink, Login | None]] = {}
         """Client id → its connections, oldest first."""
         self._accounts: dict[str, dict[str, float]] = {}
-        """Client id → the accounts that used it → when they last did. It outlasts their connections."""
+        """Client id → account that used it → time of last use. Entries outlive their connections."""
         self._ids: dict[ClientLink, dict[str, None]] = {}
-        """The other way round; more than one id only for an odd client."""
+        """Connection → its client ids. A well-behaved client has only one."""
         self.doubles = Doubles()
-        """Client ids that are used over several connections at the same time."""
+        """Client ids that are in use on several connections at the same time."""
 
-    # --- looking
+    # --- queries
 
     def consumer_group(self, name: str) -> ConsumerGroup | None:
         return self._consumers.get(name)
@@ -325,7 +340,7 @@ class ClientTable:
         return self._consumers
 
     def readers_of(self, topic: str) -> list[str]:
-        """The consumer groups that subscribe to a topic and keep their offsets at the broker, sorted."""
+        """Return the consumer groups that subscribe to a topic and store their offsets on the broker, sorted."""
         return sorted(
             name
             for name, group in self._consumers.items()
@@ -339,23 +354,23 @@ class ClientTable:
         return sorted(self._producers)
 
     def links(self, group: str) -> list[ClientLink]:
-        """The connections of a consumer group's members."""
+        """Return the connections of a consumer group's members."""
         found = self._consumers.get(group)
         return list(found.members) if found is not None else []
 
     def ids_of(self, link: ClientLink) -> list[str]:
-        """The client ids that consume over a connection (one, unless the client is odd)."""
+        """Return the client ids that consume over a connection. A well-behaved client has only one."""
         groups, _ = self._links.get(link, (set(), set()))
         return sorted({self._consumers[group].members[link].client_id for group in groups})
 
     def memberships(self, link: ClientLink) -> tuple[dict[str, Consumer], set[str], set[str]]:
-        """A connection's consumers by group, its producer groups, and the client ids that it has used."""
+        """Return a connection's consumers by group, its producer groups, and the client ids that it has used."""
         consumers, producers = self._links.get(link, (set(), set()))
         members = {group: self._consumers[group].members[link] for group in sorted(consumers)}
         return members, set(producers), set(self._ids.get(link, ()))
 
     def find(self, client_id: str, group: str = "") -> list[tuple[ClientLink, Login | None]]:
-        """The connections of a client, newest first; with `group`, those of its members of that consumer group."""
+        """Return a client's connections, newest first. With `group`, only those in that consumer group."""
         if group:
             found = self._consumers.get(group)
             members = reversed(found.members.values()) if found is not None else ()
@@ -363,13 +378,13 @@ class ClientTable:
         return list(reversed(self._by_id.get(client_id, {}).items()))
 
     def is_contested(self, client_id: str) -> bool:
-        """Whether several accounts have used this client id within `SILENCE_S`."""
+        """Return whether several accounts have used this client id within `SILENCE_S`."""
         return len(self._accounts.get(client_id, ())) > 1
 
-    # --- changing
+    # --- updates
 
     def _known(self, member: Consumer | ProducerMember) -> tuple[set[str], set[str]]:
-        """The groups of a connection, by kind; enters its client id."""
+        """Register the member's client id, and return its connection's consumer groups and producer groups."""
         link, client_id, now = member.link, member.client_id, member.seen
         if member.login is not None:
             self._accounts.setdefault(client_id, {})[member.login.name] = now
@@ -380,10 +395,11 @@ class ClientTable:
         return self._links.setdefault(link, (set(), set()))
 
     def put_consumer(self, group: str, consumer: Consumer, *, keep_subscriptions: bool = False) -> bool:
-        """A heartbeat of a consumer. True when membership or subscriptions changed.
+        """Record a consumer's heartbeat. Return whether membership or subscriptions changed.
 
-        A subscription is replaced only by a larger version (clients renew it when their queue set changes); topics
-        that the heartbeat leaves out are dropped. `keep_subscriptions` is a heartbeat that repeats none.
+        A subscription is replaced only by a higher version, which clients send when their queue assignment changes.
+        Topics that the heartbeat omits are dropped. Pass `keep_subscriptions` for a heartbeat that does not repeat the
+        subscriptions.
         """
         table = self._consumers.setdefault(group, ConsumerGroup(group))
         self._known(consumer)[0].add(group)
@@ -399,13 +415,13 @@ class ClientTable:
         self._known(producer)[1].add(group)
 
     def unregister(self, link: ClientLink, *, consumer_group: str, producer_group: str) -> list[str]:
-        """A client leaves. Returns the consumer groups that changed."""
+        """Remove a client from the given groups. Return the consumer groups that changed."""
         if producer_group:
             self._drop_producer(producer_group, link)
         return [consumer_group] if consumer_group and self._drop_consumer(consumer_group, link) else []
 
     def closed(self, link: ClientLink) -> list[str]:
-        """A connection ended. Returns the consumer groups that changed, sorted."""
+        """Remove a closed connection. Return the consumer groups that changed, sorted."""
         consumers, producers = self._links.pop(link, (set(), set()))
         self._forget_ids(link)
         self.doubles.closed(link)
@@ -414,7 +430,7 @@ class ClientTable:
         return [group for group in sorted(consumers) if self._drop_consumer(group, link)]
 
     def expire(self, now: float) -> list[str]:
-        """Drop silent clients. Returns the consumer groups that changed, sorted."""
+        """Remove the clients whose heartbeats timed out. Return the consumer groups that changed, sorted."""
         changed: set[str] = set()
         for name, group in list(self._consumers.items()):
             for link, consumer in list(group.members.items()):
@@ -472,7 +488,7 @@ def _replace(held: dict[str, DeclaredSubscription], given: Mapping[str, Declared
     for topic, subscription in given.items():
         known = held.get(topic)
         if known is None or subscription.version > known.version:
-            # A newer version with the same words is no news to the other members.
+            # A newer version with the same expression is not a change for the other members.
             changed |= known is None or (known.expression, known.expression_type) != (
                 subscription.expression,
                 subscription.expression_type,

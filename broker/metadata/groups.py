@@ -1,7 +1,7 @@
-"""Consumer groups and their settings (RocketMQ's SubscriptionGroupConfig): a function of ops 3 and 4.
+"""Consumer groups and their settings (RocketMQ's SubscriptionGroupConfig), derived from ops 3 and 4.
 
-The log keeps scalars by RocketMQ's own key (booleans as 0 or 1); what is missing has RocketMQ's default. A group that
-does not exist yet but may be created behaves like one with all defaults.
+The log stores scalars under RocketMQ's keys, with booleans as 0 or 1. A missing key has RocketMQ's default. A group
+that does not exist yet but may be created behaves like one with all defaults.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class GroupSettings:
-    """Field names are RocketMQ's in snake case."""
+    """The settings of a consumer group. Field names are RocketMQ's, in snake case."""
 
     consume_enable: bool = True
     consume_from_min_enable: bool = True
@@ -50,11 +50,11 @@ class GroupSettings:
 
 DEFAULTS = GroupSettings()
 PRIORITY_FACTOR = "priority.factor"
-"""An attribute, kept beside the settings: how many of a hundred pops go by priority. Without it, all."""
+"""An attribute stored with the settings: the percentage of pops that go by priority. The default is 100."""
 RETRY_DELAYS = "retryDelays"
-"""Another key beside them: the JSON of `groupRetryPolicy`, if the group has delays of its own."""
+"""A key stored with the settings: the JSON of `groupRetryPolicy`, if the group has its own delays."""
 SINCE = "since "
-"""With a pattern of topics, another key beside them: when the group first subscribed to it."""
+"""A key prefix, followed by a topic pattern. The value is the time when the group first subscribed to it."""
 PATTERNS_MAX = 256
 
 
@@ -70,22 +70,22 @@ KEYS: Mapping[str, tuple[str, type[int]]] = {
 
 
 def patterns_of(stored: Mapping[str, Scalar]) -> list[str]:
-    """All patterns to which a group has ever subscribed."""
+    """Return all patterns to which a group has ever subscribed."""
     return [key.removeprefix(SINCE) for key in stored if key.startswith(SINCE)]
 
 
 def settings_of(stored: Mapping[str, Scalar]) -> GroupSettings:
-    """Read what the log keeps; unknown keys and values of the wrong type are left at their defaults."""
+    """Parse stored settings. Unknown keys and values of the wrong type are ignored."""
     found: dict[str, int] = {}
     for key, value in stored.items():
         spec = KEYS.get(key)
         if spec is not None and isinstance(value, int):
             found[spec[0]] = spec[1](value)
-    return GroupSettings(**found)  # type: ignore[arg-type]  # booleans are ints; `spec[1]` made the right one
+    return GroupSettings(**found)  # type: ignore[arg-type]  # bool is an int, and `spec[1]` converted each value
 
 
 def retry_policy(stored: Mapping[str, Scalar]) -> RetryPolicy:
-    """The retry policy in a group's settings."""
+    """Return the retry policy in a group's settings."""
     return _retry_policy(stored.get("retryMaxTimes"), stored.get(RETRY_DELAYS))
 
 
@@ -96,7 +96,7 @@ def _retry_policy(retries: Scalar | None, delays: Scalar | None) -> RetryPolicy:
 
 
 GroupInfo: TypeAlias = GroupPut
-"""What op 3 says of a consumer group: gid, name, settings (keys of RocketMQ's SubscriptionGroupConfig)."""
+"""A consumer group as op 3 stores it: gid, name and settings (keys of RocketMQ's SubscriptionGroupConfig)."""
 
 
 class Groups:
@@ -114,7 +114,7 @@ class Groups:
         self.by_name: MutableMapping[str, GroupInfo] = {} if by_name is None else by_name
         self.by_id: MutableMapping[int, GroupInfo] = {} if by_id is None else by_id
         self.retired: MutableMapping[str, int] = {} if retired is None else retired
-        """Names of deleted groups whose offsets were kept, with the id under which they are found again."""
+        """Name → id of deleted groups whose offsets were kept. A recreated group gets this id back."""
         self.highest = highest
 
     def get(self, name: str) -> GroupInfo | None:
@@ -124,7 +124,7 @@ class Groups:
         return self.by_id.values()
 
     def next_id(self, name: str) -> int:
-        """The id that a new group of this name gets."""
+        """Return the id for a new group with this name."""
         return self.retired.get(name, self.highest + 1)
 
     def put(self, info: GroupInfo) -> None:
@@ -134,7 +134,7 @@ class Groups:
         self.highest = max(self.highest, info.gid)
 
     def delete(self, gid: int, *, drop_offsets: bool) -> GroupInfo | None:
-        """Forget a group; None when there is none."""
+        """Remove a group and return it, or None if it does not exist."""
         info = self.by_id.get(gid)
         if info is None:
             return None

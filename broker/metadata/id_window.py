@@ -1,14 +1,14 @@
-"""The id window: how a foreign client's repeated send is recognised. A function of the log.
+"""The id window, which detects retries by clients that send no sequence numbers. It is derived from the log.
 
-For every record that a client sent without a producer sequence and that has a UNIQ_KEY, the window keeps a 64-bit hash
-of topic, UNIQ_KEY and reconsume count → position of the record. The hash only finds a suspect: the leader compares the
-record in full (`broker.log.dedup`). Records the broker appended itself are not entered: a delayed or retried
-message keeps its id on purpose.
+For every record that has a UNIQ_KEY and that a client sent without a producer sequence, the window maps a 64-bit hash
+of topic, UNIQ_KEY and reconsume count to the record's position. The hash only finds a suspect, which the leader then
+compares in full (`broker.log.dedup`). The broker's own records are excluded, because a delayed or retried message
+deliberately keeps its id.
 
-Two generations, turned by log time or count, so an id is remembered for one to two periods, for less only when more
-ids than `COUNT_MAX` came in it. A pause counts for `PAUSE_MS` at most: a group that stood still, for want of a leader
-or of messages, still knows the last ids from before. Turning happens between entries, so it is the same on every
-replica.
+There are two generations, rotated by log time or by count. So an id is remembered for one to two periods, and for less
+only if more than `COUNT_MAX` ids arrive in a period. A pause counts as at most `PAUSE_MS`, so a replica group that was
+idle or had no leader still has the last ids from before the pause. Rotation happens between entries, so it is the same
+on every replica.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ __all__ = ["COUNT_MAX", "PERIOD_MS", "IdTable", "IdWindow", "PlainIdTable", "id_
 PERIOD_MS = 30_000
 COUNT_MAX = 131_072
 PAUSE_MS = 1_000
-"""What the time between two entries counts for at most."""
+"""The time between two entries counts as at most this much."""
 
 
 def id_key(topic: bytes, uniq_key: bytes, reconsume_times: int) -> int:
-    """The 64-bit key of a message. NUL separates: it stands in no topic name."""
+    """Return the 64-bit key of a message. The separator is NUL, which cannot occur in a topic name."""
     text = b"%b\0%b\0%d" % (topic, uniq_key, reconsume_times)
     return int.from_bytes(blake2b(text, digest_size=8).digest(), "big")
 
 
 class PlainIdTable(dict[int, int]):
-    """One generation: id key → position, in the order of arrival. The twin of the compiled `IdTable`."""
+    """One generation: id key → position, in order of arrival. The Python fallback for the compiled `IdTable`."""
 
     def has_any(self, keys: Collection[int | None]) -> bool:
         return not self.keys().isdisjoint(keys)
@@ -69,12 +69,12 @@ class IdWindow:
     def __init__(self, *, period_ms: int = PERIOD_MS, count_max: int = COUNT_MAX) -> None:
         self._period_ms = period_ms
         self.enabled = period_ms > 0
-        """0 turns the window off: nothing is entered or found."""
+        """A period of 0 disables the window, so that nothing is added or found."""
         self._count_max = count_max
         self._fresh: PlainIdTable = IdTable()
         self._old: PlainIdTable = IdTable()
         self._turned_ms = 0
-        """When the fresh generation began; pauses move it."""
+        """The start time of the fresh generation, shifted forward by pauses."""
         self._newest_ms = 0
         """Log time of the newest entry."""
 
@@ -82,7 +82,7 @@ class IdWindow:
         return len(self._fresh) + len(self._old)
 
     def get(self, key: int) -> int | None:
-        """Position of the record with this key, None when it is not in the window."""
+        """Return the position of the record with this key, or None if it is not in the window."""
         found = self._fresh.get(key)
         return self._old.get(key) if found is None else found
 
@@ -90,7 +90,7 @@ class IdWindow:
         return self._fresh.has_any(keys) or self._old.has_any(keys)
 
     def turn(self, log_time_ms: int) -> None:
-        """Called with the log time of each entry before its ids are entered."""
+        """Rotate the generations if due. Call this with each entry's log time before adding its ids."""
         self._turned_ms += max(0, log_time_ms - self._newest_ms - PAUSE_MS)
         self._newest_ms = log_time_ms
         if log_time_ms - self._turned_ms < self._period_ms and len(self._fresh) < self._count_max:
@@ -99,11 +99,11 @@ class IdWindow:
         self._turned_ms = log_time_ms
 
     def enter(self, key: int, position: int) -> None:
-        """The newest record of a key counts: it is the one that a repeat would repeat."""
+        """Add a key. The newest record wins, because that is the one that a retry would repeat."""
         self._fresh[key] = position
 
     def enter_all(self, found: Columns, covered: Buffer) -> None:
-        """Enter an entry's records that have an id and no mark in `covered`, which has one byte each."""
+        """Add an entry's records that have an id and a zero in `covered`, which has one byte per record."""
         self._fresh.enter_all(found, covered, id_key)
 
     def flat(self) -> dict[str, Any]:

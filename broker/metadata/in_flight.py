@@ -17,14 +17,14 @@ from msgspec import Struct
 __all__ = ["RELEASED", "Lease", "OrderedBatch", "PopQueue"]
 
 RELEASED: Final = 0
-"""In place of a pop time: the consumer gave the message back, so its return counts no attempt."""
+"""A pop time that means that the consumer released the message, so its redelivery uses no attempt."""
 
 _SHIFT: Final = 6
 _LOW: Final = (1 << _SHIFT) - 1
 
 
 class Lease(Struct, frozen=True, gc=False):
-    """Messages of one block that were popped together. Untracked, since there may be a million."""
+    """Messages of one block that were popped together. Not tracked by the GC, since there may be a million."""
 
     pop_ms: int
     """With the offset, this is each message's receipt handle."""
@@ -50,14 +50,14 @@ class PopQueue:
 
     @property
     def floor(self) -> int:
-        """The lowest offset that is not done."""
+        """The lowest offset that is not finished."""
         order, blocks = self._order, self._blocks
         while order and order[0] not in blocks:
             heapq.heappop(order)
         return next(_offsets(order[0], _union(blocks[order[0]]))) if order else self.next
 
     def lease(self, offset: int) -> Lease | None:
-        """The lease of a message; None if it is not in flight."""
+        """Return the lease of a message, or None if it is not in flight."""
         bit = 1 << (offset & _LOW)
         for lease in self._blocks.get(offset >> _SHIFT, ()):
             if lease.bits & bit:
@@ -65,7 +65,7 @@ class PopQueue:
         return None
 
     def leased(self, pop_ms: int, until_ms: int, first: int, last: int) -> list[int]:
-        """The offsets from `first` to `last` that are in flight with these times, ascending."""
+        """Return the offsets from `first` to `last`, inclusive, that are leased with these times, ascending."""
         return [
             offset
             for block in range(first >> _SHIFT, (last >> _SHIFT) + 1)
@@ -75,12 +75,12 @@ class PopQueue:
         ]
 
     def offsets(self) -> Iterator[int]:
-        """All offsets in flight, ascending."""
+        """Yield all offsets in flight, ascending."""
         for block in sorted(self._blocks):
             yield from _offsets(block, _union(self._blocks[block]))
 
     def rows(self) -> Iterator[tuple[int, int, list[int]]]:
-        """(pop_ms, until_ms, offsets) of each lease, in an order that depends only on the content."""
+        """Yield (pop_ms, until_ms, offsets) of each lease, in an order that depends only on the content."""
         for block in sorted(self._blocks):
             merged: dict[tuple[int, int], int] = {}
             for lease in self._blocks[block]:
@@ -108,7 +108,7 @@ class PopQueue:
                 self._blocks.pop(block, None)
 
     def _without(self, block: int, bits: int) -> list[Lease]:
-        """The leases of a block without these messages, which are subtracted from the count."""
+        """Return a block's leases without these messages, and subtract them from the count."""
         rest: list[Lease] = []
         for lease in self._blocks.get(block, ()):
             common = lease.bits & bits
@@ -118,14 +118,14 @@ class PopQueue:
         return rest
 
     def copy(self) -> PopQueue:
-        """Shares the leases, which are immutable."""
+        """Return a copy that shares the leases, which are immutable."""
         other = PopQueue(self.next)
         other._blocks, other._order, other._count = dict(self._blocks), list(self._order), self._count
         return other
 
     @classmethod
     def of(cls, following: int, rows: Iterable[tuple[int, int, Iterable[int]]]) -> PopQueue:
-        """The inverse of `rows`."""
+        """Build a queue from the output of `rows`."""
         queue = cls(following)
         for pop_ms, until_ms, offsets in rows:
             queue.take(offsets, pop_ms, until_ms)
@@ -169,14 +169,14 @@ class OrderedBatch:
     offsets: tuple[int, ...]
     done: frozenset[int] = frozenset()
     hidden: Mapping[int, int] = field(default_factory=dict)
-    """Offset → visible again at, where that differs from `until_ms`."""
+    """Offset → time at which it becomes visible again, if that differs from `until_ms`."""
     counts: Mapping[int, int] = field(default_factory=dict)
     """Offset → attempts that failed before this batch."""
     released: frozenset[int] = frozenset()
 
     @property
     def floor(self) -> int:
-        """The lowest offset that is not done."""
+        """The lowest offset that is not finished."""
         for offset in self.offsets:
             if offset not in self.done:
                 return offset
@@ -188,9 +188,9 @@ class OrderedBatch:
         return max((self.hidden.get(each, self.until_ms) for each in self.offsets if each not in self.done), default=0)
 
     def counted(self, offsets: Iterable[int], attempt: str) -> dict[int, int]:
-        """The failed attempts of those of `offsets` that are in this batch, for the batch that replaces it.
+        """Return the failure counts for a batch that replaces this one, for the `offsets` that both contain.
 
-        Only the first unfinished message has failed: the others could not be processed before it.
+        Only the first unfinished message has failed, because the others could not be processed before it.
         """
         if attempt and attempt == self.attempt:
             return dict(self.counts)

@@ -1,7 +1,7 @@
-"""What the log holds for lite topics: consumer groups' attributes, and rows of op 11 for subscriptions and attempts.
+"""The log's state for lite topics: consumer group attributes, and op 11 rows for subscriptions and attempts.
 
 A lite topic itself has no record. A consumer group that is *bound* to a parent topic has a pop lease on each message
-that it has seen and not finished. A lease that ends at `WAITING` has no consumer: its message waits for its turn.
+that it has seen and not finished. A lease that ends at `WAITING` has no consumer: its message is queued for delivery.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ _CHOICES: Final[Mapping[str, tuple[str, ...]]] = {
     lite.REWIND_ON_UNSUBSCRIBE: _BOOLEANS,
 }
 _QUOTA_MAX: Final = 40_000
-"""A gRPC client's whole subscription has to fit into one request."""
+"""A gRPC client's whole subscription must fit in one request."""
 GROUP_ATTRIBUTES: Final = (lite.BIND_TOPIC, lite.QUOTA, lite.WILDCARD, *_CHOICES)
 
 
 class LiteSettings(NamedTuple):
-    """A consumer group's attributes."""
+    """The lite topic attributes of a consumer group."""
 
     exclusive: bool
     wildcard: bool
@@ -70,7 +70,7 @@ class LiteSettings(NamedTuple):
 
 
 def attribute_error(name: str, value: str) -> str:
-    """What is wrong with the value of one of `GROUP_ATTRIBUTES`; "" if nothing is."""
+    """Validate the value of one of `GROUP_ATTRIBUTES`. Return the error, or "" if it is valid."""
     if name == lite.BIND_TOPIC:
         try:
             names.check_topic(value)
@@ -78,24 +78,24 @@ def attribute_error(name: str, value: str) -> str:
             return str(error)
     elif name == lite.QUOTA:
         if value != "-1" and not (value.isascii() and value.isdigit() and len(value) < 9 and int(value) <= _QUOTA_MAX):
-            return f"allowed is 0 to {_QUOTA_MAX}, or -1 for {_QUOTA_MAX}"
+            return f"expected 0 to {_QUOTA_MAX}, or -1 for {_QUOTA_MAX}"
     elif name in _CHOICES and value not in _CHOICES[name]:
-        return f"allowed is {' or '.join(_CHOICES[name])}"
+        return f"expected {' or '.join(_CHOICES[name])}"
     return ""
 
 
 def bound_topic(group: GroupInfo | None) -> str:
-    """The parent topic whose lite topics a group consumes; "" for an ordinary group."""
+    """Return the parent topic whose lite topics a group consumes, or "" for an ordinary group."""
     return "" if group is None else str(group.settings.get(lite.BIND_TOPIC, ""))
 
 
 def wait_op(gid: int, key: int, following: int, offsets: Sequence[int]) -> PopTake:
-    """Let these messages wait for their turn. The group has seen everything below `following`."""
+    """Return the op that queues these messages for delivery. The group has seen everything below `following`."""
     return PopTake(gid, tid_of(key), queue_of(key), following, RELEASED, WAITING, offsets)
 
 
 def retry_in_place(gid: int, key: int, offset: int, failed: int) -> list[Op]:
-    """Let a message that was in flight wait again, ahead of the rest of its lite topic."""
+    """Return the ops that queue an in-flight message again, ahead of the rest of its lite topic."""
     wait = PopHide(gid, tid_of(key), queue_of(key), offset, RELEASED, WAITING)
     return [wait, ProgressPut(_FAILURES, f"{gid} {key} {offset}", failed)] if failed else [wait]
 
@@ -109,7 +109,7 @@ def forget_failures(gid: int, key: int, offset: int) -> Op:
 
 
 def failed_messages(tables: Tables, gid: int) -> Iterator[tuple[int, int]]:
-    """Queue key and offset of the group's messages that have a count of failures."""
+    """Yield the queue key and offset of the group's messages that have a failure count."""
     return ((int(key), int(offset)) for key, offset in _rows(tables, _FAILURES, gid))
 
 
@@ -119,12 +119,12 @@ def subscription_op(gid: int, client: str, name: str, *, subscribed: bool) -> Op
 
 
 def subscriptions(tables: Tables, gid: int) -> Iterator[tuple[str, str]]:
-    """Lite topic and client id of the group's subscriptions."""
+    """Yield the lite topic and client id of each of the group's subscriptions."""
     return _rows(tables, _SUBSCRIPTION, gid)
 
 
 def orphaned_rows(tables: Tables) -> list[Op]:
-    """The ops that delete the rows of deleted consumer groups."""
+    """Return the ops that delete the rows of deleted consumer groups."""
     bound = {str(group.gid) for group in tables.groups.all() if bound_topic(group)}
     return [
         ProgressDel(kind, key)

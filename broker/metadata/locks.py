@@ -1,15 +1,15 @@
-"""Members of consumer groups and queue locks, as the log keeps them: a function of ops 9 and 10.
+"""The members of consumer groups and queue locks, derived from ops 9 and 10.
 
-**Members.** Heartbeats tell who is connected (`broker.metadata.clients`). The log keeps the set as well, so that a new
-leader can answer consumer lists at once and no consumer takes queues that have an owner.
+**Members.** Heartbeats show which clients are connected (`broker.metadata.clients`). The log stores the set as well, so
+that a new leader can return consumer lists at once, and no consumer takes a queue that has an owner.
 
-**Queue locks** of ordered consumers have two parts. `Locks` is who owns a queue, a function of op 10: every replica has
-it. `LockLeases` is until when, kept by the leader alone: renewals stay out of the log, and a new leader gives every
-owner that it finds a full lease, so a failover never hands a queue to a second consumer while the first still trusts
-its lock.
+**Queue locks** of ordered consumers have two parts. `Locks` holds the owner of each queue. It is derived from op 10, so
+every replica has it. `LockLeases` holds the expiry times, on the leader only. Renewals are not logged, and a new leader
+gives every existing owner a full lease. So a failover never gives a queue to a second consumer while the first still
+trusts its lock.
 
-As in RocketMQ (codes 41 and 42): key = consumer group + queue, owner = client id, a lock ends 60 s after the last lock
-call, clients renew every 20 s and trust their own lock for 30 s.
+As in RocketMQ (codes 41 and 42), the key is consumer group + queue and the owner is a client id. A lock expires 60 s
+after the last lock request. Clients renew every 20 s and trust their lock for 30 s.
 """
 
 from __future__ import annotations
@@ -23,9 +23,11 @@ __all__ = ["GONE_S", "LEASE_S", "LockLeases", "LockResult", "Locks", "Members"]
 
 LEASE_S = 60.0
 GONE_S = 35.0
-"""An owner that left its consumer group, or died, keeps its lock for so long after its last lock call: it may be alive
-and cut off, and then it trusts the lock for 30 s. Consumers that crash hold up their successors less that way; the
-native C++ client 2.1.0.3 always does, in its own shutdown."""
+"""An owner that left its consumer group, or died, keeps its lock for this long after its last lock request.
+
+It may be alive but partitioned, in which case it trusts the lock for 30 s. This is shorter than the lease, so that a
+crashed consumer delays its successor less. The native C++ client 2.1.0.3 always crashes during its shutdown.
+"""
 
 
 class Members:
@@ -43,7 +45,7 @@ class Members:
         return self.sets.items()
 
     def put(self, gid: int, clients: Iterable[str]) -> None:
-        """Replace the member set; an empty one is forgotten."""
+        """Replace the member set. An empty set is removed."""
         members = tuple(sorted(clients))
         if members:
             self.sets[gid] = members
@@ -81,11 +83,11 @@ class Locks:
         return self.owners.items()
 
     def held(self, gid: int) -> bool:
-        """Whether a member of the consumer group owns a queue. Then its consumers are ordered ones."""
+        """Return whether a member of the consumer group owns a queue, which means that it consumes in order."""
         return any(group == gid for (group, _), _ in self.all())
 
     def put(self, gid: int, client: str, keys: Iterable[int]) -> None:
-        """`client` owns the queues now; "" frees them."""
+        """Make `client` the owner of the queues, or free them if it is ""."""
         for key in keys:
             if client:
                 self.owners[gid, key] = client
@@ -114,30 +116,30 @@ class Locks:
 
 
 class LockResult(NamedTuple):
-    """What a lock call gets: `granted` counts once `changed` (a part of it) is applied from the log."""
+    """The result of a lock request. `granted` takes effect once its subset `changed` is applied from the log."""
 
     granted: list[int]
     changed: list[int]
-    """Queues whose owner changes: to be written as op 10 before the answer goes out."""
+    """Queues whose owner changes. They must be written as op 10 before the response is sent."""
 
 
 class LockLeases:
-    """The leader's deadlines over an owner table. `now` is monotonic seconds."""
+    """The leader's expiry times for a table of lock owners. `now` is in monotonic seconds."""
 
     def __init__(self, locks: Locks, now: float) -> None:
         self._locks = locks
-        """The leader's view, so that a grant on its way counts."""
+        """The leader's view, so that grants in flight count."""
         self._leases: dict[tuple[int, int], tuple[str, float]] = {}
-        """For whom a lease was given, and until when. It counts once the log has that owner."""
+        """The client and expiry time of each lease. A lease counts only once the log has that owner."""
         self._began = now
 
     def lock(
         self, gid: int, client: str, keys: Iterable[int], now: float, *, gone: Callable[[str], bool] = lambda _: False
     ) -> LockResult:
-        """Give `client` what is free, expired or its own already; renew that.
+        """Grant or renew the locks that are free, expired or already held by `client`.
 
-        `gone` says that an owner is no member of the consumer group any more: its lock ends when it can no longer
-        believe in it itself, half a minute before the lease does.
+        `gone` returns whether an owner has left the consumer group. Its lock then expires after `GONE_S`, when the
+        owner no longer trusts it, instead of after the full lease.
         """
         granted, changed = [], []
         for key in keys:
@@ -153,23 +155,23 @@ class LockLeases:
         return LockResult(granted, changed)
 
     def inherit(self, gid: int, key: int, client: str, now: float) -> None:
-        """A full lease for the owner that a logical queue brings from another replica group."""
+        """Give a full lease to the owner of a logical queue that has moved here from another replica group."""
         self._leases[gid, key] = (client, now + LEASE_S)
 
     def unlock(self, gid: int, client: str, keys: Iterable[int]) -> list[int]:
-        """The queues that `client` really owns and gives up: to be written as op 10 with an empty owner."""
+        """Release the queues that `client` owns and return them, to be written as op 10 with an empty owner."""
         freed = [key for key in keys if self._locks.owner(gid, key) == client]
         for key in freed:
             self._leases.pop((gid, key), None)
         return freed
 
     def deadline(self, gid: int, key: int) -> float:
-        """When the lock ends; an owner found in the log has a full lease from the beginning of this leadership."""
+        """Return when a lock expires. An owner inherited from the log has a full lease from the start of this term."""
         client, until = self._leases.get((gid, key), ("", 0.0))
         return until if client == self._locks.owner(gid, key) else self._began + LEASE_S
 
     def expired(self, now: float) -> dict[int, list[int]]:
-        """Locks that ended: consumer group id → queue keys, to be freed by op 10."""
+        """Return the expired locks as consumer group id → queue keys, to be freed by op 10."""
         over: dict[int, list[int]] = {}
         for (gid, key), _ in self._locks.all():
             if now >= self.deadline(gid, key):

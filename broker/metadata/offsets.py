@@ -1,7 +1,7 @@
-"""Consumer offsets as the log has them: a function of ops 5 and 6 (and of what deletes topics and groups).
+"""Consumer offsets, derived from ops 5 and 6 and from the deletion of topics and consumer groups.
 
-Which updates may enter the log at all is decided before, by the leader (`broker.log.offset_commits`); what is in
-the log is applied as it stands. Kept per consumer group, so that listing one group does not walk all of them.
+The leader validates updates before they enter the log (`broker.log.offset_commits`), so whatever is in the log is
+applied unchecked. Offsets are stored per consumer group, so that listing one group does not scan all of them.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from broker.metadata.overlay import OverlayDict, Stamp
 __all__ = ["FENCE_MS", "Offsets", "OffsetsOverlay", "OffsetsView"]
 
 FENCE_MS = 60_000
-"""For so long after a reset other commits of that queue are ignored, unless its consumer was seen at the new place."""
+"""After a reset, commits for the queue are ignored for this long, or until its consumer reads at the new offset."""
 
 
 class OffsetsView(Protocol):
-    """What applied offsets and the leader's overlay have in common."""
+    """The interface shared by the applied offsets and the leader's overlay."""
 
     def get(self, gid: int, key: int) -> int | None: ...
     def put(self, gid: int, key: int, offset: int) -> None: ...
@@ -38,7 +38,7 @@ class Offsets:
     def __init__(self) -> None:
         self._groups: dict[int, dict[int, int]] = {}
         self._shared: set[int] = set()
-        """Groups whose dict a snapshot may be reading: it is copied before the next change."""
+        """Groups whose dict a snapshot may be reading. It is copied before the next change."""
         self._fences: dict[tuple[int, int], tuple[int, int]] = {}
 
     def get(self, gid: int, key: int) -> int | None:
@@ -46,7 +46,7 @@ class Offsets:
         return None if queues is None else queues.get(key)
 
     def of_group(self, gid: int) -> Mapping[int, int]:
-        """All offsets of a consumer group by queue key, now. Do not change it."""
+        """Return a consumer group's current offsets by queue key. Do not modify the result."""
         return self._groups.get(gid, {})
 
     def put(self, gid: int, key: int, offset: int) -> None:
@@ -65,17 +65,17 @@ class Offsets:
         return self._groups[gid]
 
     def reset(self, gid: int, key: int, offset: int, log_time: int) -> None:
-        """Set an offset and remember when (log time), so that late commits of the old place can be told."""
+        """Set an offset and record the log time, so that late commits of the old offset can be fenced."""
         self.put(gid, key, offset)
         self._fences[gid, key] = (offset, log_time)
 
     def expire(self, log_time: int) -> None:
-        """Forget resets that are over."""
+        """Drop the fences that have expired."""
         for old in [each for each, (_, since) in self._fences.items() if log_time - since >= FENCE_MS]:
             del self._fences[old]
 
     def fence(self, gid: int, key: int) -> tuple[int, int] | None:
-        """The last reset of this queue as (offset, log time), as long as it may still matter."""
+        """Return the last reset of this queue as (offset, log time), or None if its fence was dropped."""
         return self._fences.get((gid, key))
 
     @property
@@ -116,9 +116,9 @@ class Offsets:
 
 
 class OffsetsOverlay:
-    """Offsets in entries that are not applied yet, over the applied ones.
+    """The offsets of unapplied entries, laid over the applied ones.
 
-    Deleting needs no trace here: ids are never used again, so no request asks for a deleted topic's offsets.
+    Deletions need no tombstone: ids are never reused, so no request reads a deleted topic's offsets.
     """
 
     __slots__ = ("_base", "_fences", "_rows")
@@ -146,11 +146,11 @@ class OffsetsOverlay:
 
     @property
     def any_fence(self) -> bool:
-        """Whether any reset may still matter."""
+        """Whether any reset may still be in effect."""
         return self._fences.own_count > 0 or self._base.any_fence
 
     def expire(self, log_time: int) -> None:
-        """Nothing to do: what is old is applied, and forgotten there."""
+        """Do nothing: old fences are already applied, and expire in the base."""
 
     def drop_topic(self, tid: int) -> None:
         for row in [each for each in self._rows if tid_of(each[1]) == tid]:

@@ -38,22 +38,22 @@ I64_MAX = (1 << 63) - 1
 Id: TypeAlias = Annotated[int, Meta(ge=1, le=ID_MAX)]
 Natural: TypeAlias = Annotated[int, Meta(ge=0, le=I64_MAX)]
 NaturalOrNone: TypeAlias = Annotated[int, Meta(ge=-1, le=I64_MAX)]
-"""-1 stands for none."""
+"""-1 means none."""
 QueueNumber: TypeAlias = Annotated[int, Meta(ge=0, le=QUEUE_MAX)]
 Scalar: TypeAlias = int | str | bytes
-Raw: TypeAlias = Any  # what CBOR decodes to, before it is checked
+Raw: TypeAlias = Any  # a decoded CBOR value, before validation
 
 
 class Encodable(Struct, frozen=True, array_like=True):
     """Base class of ops: converts to and from the list of its fields."""
 
     def fields(self) -> Sequence[Raw]:
-        """The field values, ready for CBOR, which encodes every kind of sequence as an array."""
+        """Return the field values for CBOR, which encodes every kind of sequence as an array."""
         return astuple(self)
 
     @classmethod
     def read(cls, raw: Sequence[Raw]) -> Self:
-        """The inverse of `fields`. Raises `ValueError` if a field is invalid, extra or missing, even with a default."""
+        """Build an op from its fields. Raises `ValueError` if one is invalid, extra or missing, even with a default."""
         if len(raw) != len(cls.__struct_fields__):
             raise ValueError(f"expected {len(cls.__struct_fields__)} fields, got {len(raw)}")
         return convert(raw, cls)
@@ -61,29 +61,29 @@ class Encodable(Struct, frozen=True, array_like=True):
 
 def integer(value: Raw, low: int = 0, high: int = I64_MAX) -> int:
     if type(value) is not int or not low <= value <= high:
-        raise ValueError(f"{value!r:.40} is not an integer of {low}..{high}")
+        raise ValueError(f"expected an integer from {low} to {high}, got {value!r:.40}")
     return value
 
 
 def text(value: Raw) -> str:
     if type(value) is not str:
-        raise ValueError(f"{value!r:.40} is not a text")
+        raise ValueError(f"expected a string, got {value!r:.40}")
     return value
 
 
 def boolean(value: Raw) -> bool:
     if type(value) is not bool:
-        raise ValueError(f"{value!r:.40} is not a boolean")
+        raise ValueError(f"expected a boolean, got {value!r:.40}")
     return value
 
 
 def scalar(value: Raw) -> Scalar:
     if type(value) is int or type(value) is str or type(value) is bytes:
         return value
-    raise ValueError(f"{value!r:.40} is neither integer nor text nor bytes")
+    raise ValueError(f"expected an integer, a string or bytes, got {value!r:.40}")
 
 
 def texts(value: Raw) -> dict[str, str]:
     if not isinstance(value, Mapping):
-        raise ValueError(f"{value!r:.40} is not a map")
+        raise ValueError(f"expected a map, got {value!r:.40}")
     return {text(name): text(each) for name, each in value.items()}

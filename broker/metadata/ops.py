@@ -1,21 +1,21 @@
 """The control payload of an entry: the ops that change the tables, and their encoding.
 
-A payload is canonical CBOR, `[1, t, [op, ...]]`, and an op is `[code, field, ...]`. `t` is the log time of the entry:
-wall clock of the leader, never less than the log time before it. The payload is applied *before* the records of its
-entry, so a message and what belongs to it (its topic, its producer sequence) are one: both or neither.
+A payload is canonical CBOR, `[1, t, [op, ...]]`, and an op is `[code, field, ...]`. `t` is the entry's log time: the
+leader's wall clock, but never less than the previous log time. The payload is applied *before* the records of its
+entry, so a message and its metadata (its topic, its producer sequence) are stored atomically.
 
-Promise: an op that this version does not know is never skipped. Tables are functions of the log; skipping one op would
-make two replicas differ for ever. `NewerVersion` therefore stops the replica group, and a leader writes a code only at
-or below the feature level that all members announced (`LEVEL_OF`, op 15).
+An unknown op is never skipped. The tables are derived from the log, so skipping one op would make two replicas diverge
+permanently. `NewerVersion` therefore stops the replica group, and a leader writes only codes at or below the feature
+level that all members have announced (`LEVEL_OF`, op 15).
 
-A *membership* entry carries a map instead of the list of ops. Consensus reads it when it is appended
-(`broker.replication.membership`); here only its log time counts.
+A *membership* entry has a map in place of the list of ops. The consensus layer reads it when it is appended
+(`broker.replication.membership`). Only its log time is used here.
 
-**Ops 32 to 36** say which messages pop consumers hold.
-Pop hands out messages one by one instead of queues: a consumer that asks gets the next ones, and they are invisible to
-others until they are acknowledged or their time is up. All of that is in the log before any consumer is told of it
-(docs/decisions/0004), so the handles that consumers hold, and what they acknowledged, are the same under every leader.
-Times are milliseconds of the leader's log time. Queues are named by topic id and number, messages by queue offset.
+**Ops 32 to 36** record which messages pop consumers have leased. Pop assigns individual messages instead of queues: a
+consumer gets the next messages, which are invisible to other consumers until they are acknowledged or their lease
+expires. Every such change is in the log before a consumer gets its response (docs/decisions/0004), so receipt handles
+and acknowledgements are valid under every leader. Times are log times in milliseconds. Queues are identified by topic
+id and number, and messages by queue offset.
 """
 
 from __future__ import annotations
@@ -97,9 +97,9 @@ __all__ = [
 
 
 class PopTake(Encodable, frozen=True):
-    """Messages become invisible until `until_ms`; everything below `next` was taken or did not match.
+    """Make messages invisible until `until_ms`. Everything below `next` was leased or did not match the filter.
 
-    Without any message it only says where this consumer group begins in this queue, or what it skipped.
+    Without messages, the op only records where the consumer group starts in this queue, or what it skipped.
     """
 
     code: ClassVar[int] = 32
@@ -108,14 +108,14 @@ class PopTake(Encodable, frozen=True):
     queue: QueueNumber
     next: Natural
     pop_ms: Natural
-    """With the offset this is the handle of each of these messages."""
+    """With the offset, this is each message's receipt handle."""
     until_ms: Natural
     offsets: Sequence[Natural]
     """Ascending."""
 
 
 class PopDone(Encodable, frozen=True):
-    """Messages are acknowledged, or their copies for another attempt are in this entry.
+    """End the leases of messages that are acknowledged, or whose retry copies are in this entry.
 
     Rows are `(gid, tid, queue, offsets)`.
     """
@@ -125,7 +125,7 @@ class PopDone(Encodable, frozen=True):
 
 
 class PopHide(Encodable, frozen=True):
-    """A message that was taken stays invisible until another time, under a new handle."""
+    """Change the invisible time of a leased message, and give it a new receipt handle."""
 
     code: ClassVar[int] = 34
     gid: Natural
@@ -137,9 +137,10 @@ class PopHide(Encodable, frozen=True):
 
 
 class OrderTake(Encodable, frozen=True):
-    """An ordered consumer took the next messages of a queue: it gives no others until these are done or visible again.
+    """Lease the next messages of a queue to an ordered consumer.
 
-    Without any message: everything below `next` did not match, the group's offset moves there.
+    The queue delivers nothing else until they are finished or visible again. Without messages, nothing below `next`
+    matched the filter, and the group's offset advances to `next`.
     """
 
     code: ClassVar[int] = 35
@@ -150,19 +151,19 @@ class OrderTake(Encodable, frozen=True):
     pop_ms: Natural
     until_ms: Natural
     attempt: str
-    """A consumer that asks again under this id gets the same messages again; not under ""."""
+    """A consumer that repeats its request with this id gets the same messages again, unless the id is empty."""
     offsets: Sequence[Natural]
 
 
 class RequestMode(Encodable, frozen=True):
-    """How the members of a consumer group read a topic, when they leave that to the broker: PULL or POP."""
+    """Set how a consumer group reads a topic (PULL or POP), for members that let the broker choose."""
 
     code: ClassVar[int] = 36
     topic: str
     group: str
     mode: str
     share: Natural
-    """RocketMQ's popShareQueueNum: with how many neighbours a member shares its queues; 0: all with all."""
+    """RocketMQ's popShareQueueNum: the number of neighbours with which a member shares its queues. 0 means all."""
 
 
 PopOp = PopTake | PopDone | PopHide | OrderTake | RequestMode
@@ -173,7 +174,7 @@ _U64_MAX = (1 << 64) - 1
 
 
 class ControlError(Exception):
-    """The payload cannot be applied. The replica group stops: its log is not understood."""
+    """The payload cannot be applied. The replica group stops, because it cannot interpret its log."""
 
 
 class NewerVersion(ControlError):
@@ -181,23 +182,23 @@ class NewerVersion(ControlError):
 
 
 def key_of(tid: int, queue: int) -> int:
-    """The queue key that indexes and tables use: `tid << 16 | queue`."""
+    """Return the queue key that indexes and tables use: `tid << 16 | queue`."""
     return tid << 16 | queue
 
 
 def tid_of(key: int) -> int:
-    """The topic id of a queue key."""
+    """Return the topic id of a queue key."""
     return key >> 16
 
 
 def queue_of(key: int) -> int:
-    """The queue number of a queue key."""
+    """Return the queue number of a queue key."""
     return key & QUEUE_MAX
 
 
 @dataclass(frozen=True, slots=True)
 class TopicPut:
-    """Create a topic or change its settings. `tid` = highest ever + 1 for a new one."""
+    """Create a topic or change its settings. A new topic's `tid` is the highest ever assigned, plus 1."""
 
     code: ClassVar[int] = 1
     tid: int
@@ -206,7 +207,7 @@ class TopicPut:
     write_queues: int
     perm: int = 6
     filter_type: int = 0
-    """0 single tag, 1 multi tag."""
+    """0 for a single tag, 1 for multiple tags."""
     sys_flag: int = 0
     order: bool = False
     attributes: Mapping[str, str] = field(default_factory=dict)
@@ -242,7 +243,7 @@ class TopicPut:
 
 @dataclass(frozen=True, slots=True)
 class LogicalTopicPut(TopicPut):
-    """The same for a topic with logical queues. Its read and write queues are this group's physical ones."""
+    """A `TopicPut` with logical queues. The read and write queues are this replica group's physical queues."""
 
     code: ClassVar[int] = 45
     mapping: QueueMapping = field(kw_only=True)
@@ -258,7 +259,7 @@ class LogicalTopicPut(TopicPut):
 
 @dataclass(frozen=True, slots=True)
 class CompactedTopicPut(TopicPut):
-    """The same for a compacted topic. The attribute alone makes none: early versions stored it without any effect."""
+    """A `TopicPut` for a compacted topic. The attribute alone is not enough: early versions stored and ignored it."""
 
     code: ClassVar[int] = 50
 
@@ -273,7 +274,7 @@ class CompactedTopicPut(TopicPut):
 
 @dataclass(frozen=True, slots=True)
 class Compacted:
-    """Of the offsets from `first` to before `end`, a queue has these records and no others."""
+    """Replace a queue's records in the offset range [`first`, `end`) with `records`."""
 
     code: ClassVar[int] = 51
     tid: int
@@ -290,12 +291,12 @@ class Compacted:
     def read(cls, raw: Sequence[Raw]) -> Compacted:
         tid, queue, first, end, records = raw
         if type(records) is not bytes:
-            raise ValueError(f"{records!r:.40} are no records")
+            raise ValueError(f"expected the records as bytes, got {records!r:.40}")
         return cls(integer(tid, 1, ID_MAX), integer(queue, 0, QUEUE_MAX), integer(first), integer(end), records)
 
 
 class TopicDel(Encodable, frozen=True):
-    """Delete a topic with its queues, offsets and locks. The same name later gets a new tid."""
+    """Delete a topic with its queues, offsets and locks. A recreated topic gets a new tid."""
 
     code: ClassVar[int] = 2
     tid: Id
@@ -303,7 +304,7 @@ class TopicDel(Encodable, frozen=True):
 
 @dataclass(frozen=True, slots=True)
 class GroupPut:
-    """Create a consumer group or change its settings; its retry topic comes in the same payload."""
+    """Create a consumer group or change its settings. Its retry topic is created in the same payload."""
 
     code: ClassVar[int] = 3
     gid: int
@@ -317,12 +318,12 @@ class GroupPut:
     def read(cls, raw: Sequence[Raw]) -> GroupPut:
         gid, name, settings = raw
         if not isinstance(settings, Mapping):
-            raise ValueError(f"settings are {settings!r}")
+            raise ValueError(f"expected a map of settings, got {settings!r}")
         return cls(integer(gid, 1, ID_MAX), text(name), {text(k): scalar(v) for k, v in settings.items()})
 
 
 class GroupDel(Encodable, frozen=True):
-    """Delete a consumer group; without `drop_offsets` a group of the same name finds its offsets again."""
+    """Delete a consumer group. Without `drop_offsets`, a recreated group gets its offsets back."""
 
     code: ClassVar[int] = 4
     gid: Id
@@ -330,14 +331,14 @@ class GroupDel(Encodable, frozen=True):
 
 
 class OffsetsPut(Encodable, frozen=True):
-    """Consumer offsets: `(gid, tid, queue, offset)` each."""
+    """Commit consumer offsets. Rows are `(gid, tid, queue, offset)`."""
 
     code: ClassVar[int] = 5
     offsets: Sequence[tuple[Natural, Natural, QueueNumber, Natural]]
 
 
 class Reset(Encodable, frozen=True):
-    """An operator sets offsets `(tid, queue, offset)` of a consumer group, to any value."""
+    """Reset a consumer group's offsets to any value. Rows are `(tid, queue, offset)`."""
 
     code: ClassVar[int] = 6
     gid: Natural
@@ -346,7 +347,7 @@ class Reset(Encodable, frozen=True):
 
 
 class ProducerRun(NamedTuple):
-    """`size` consecutive sequences of one producer, stored in this entry from record `ordinal` on."""
+    """`size` consecutive sequence numbers of one producer, stored in this entry starting at record `ordinal`."""
 
     pid: int
     epoch: int
@@ -369,7 +370,7 @@ class ProducersPut(Encodable, frozen=True):
 
 
 class OwnRecords(Encodable, frozen=True):
-    """Records that the broker appended itself: `(first ordinal, count)`. They are outside the id window."""
+    """The records that the broker wrote itself, as `(first ordinal, count)`. The id window excludes them."""
 
     code: ClassVar[int] = 8
     ranges: Sequence[tuple[Natural, Natural]]
@@ -384,7 +385,7 @@ class MembersPut(Encodable, frozen=True):
 
 
 class LocksPut(Encodable, frozen=True):
-    """Queues `(tid, queue)` of a consumer group change owner; "" frees them. Renewals are not logged."""
+    """Set the owner of a consumer group's queues `(tid, queue)`, or free them with "". Renewals are not logged."""
 
     code: ClassVar[int] = 10
     gid: Natural
@@ -393,7 +394,7 @@ class LocksPut(Encodable, frozen=True):
 
 
 class ProgressPut(Encodable, frozen=True):
-    """How far a service of the broker is (delay level → next queue offset ...), with what it delivered."""
+    """Store a broker service's progress, such as a delay level's next offset, in one entry with what it delivered."""
 
     code: ClassVar[int] = 11
     kind: str
@@ -405,12 +406,12 @@ class ProgressPut(Encodable, frozen=True):
         kind, key, value = raw
         checked = scalar(key)
         if isinstance(checked, bytes):
-            raise ValueError("the key is bytes")
+            raise ValueError("the key must be an integer or a string, got bytes")
         return cls(text(kind), checked, scalar(value))
 
 
 class ProgressDel(Encodable, frozen=True):
-    """Forget a row that op 11 wrote."""
+    """Delete a row that op 11 wrote."""
 
     code: ClassVar[int] = 60
     kind: str
@@ -418,7 +419,7 @@ class ProgressDel(Encodable, frozen=True):
 
 
 class ConfigPut(Encodable, frozen=True):
-    """A setting of the whole replica group; "" as value takes it back."""
+    """Change a setting of the whole replica group. An empty value removes it."""
 
     code: ClassVar[int] = 12
     key: str
@@ -427,7 +428,7 @@ class ConfigPut(Encodable, frozen=True):
 
 
 class InSyncPut(Encodable, frozen=True):
-    """Master-slave: the replicas that hold every acknowledged entry of `epoch`."""
+    """In master-slave replication, the replicas that hold every acknowledged entry of `epoch`."""
 
     code: ClassVar[int] = 14
     epoch: Natural
@@ -443,7 +444,7 @@ class FeatureLevel(Encodable, frozen=True):
 
 
 class Trim(Encodable, frozen=True):
-    """Queues of a topic begin later: `(queue, first offset)` each. The messages before are deleted."""
+    """Delete the messages of a topic's queues before the given offsets. Rows are `(queue, first offset)`."""
 
     code: ClassVar[int] = 40
     tid: Id
@@ -488,15 +489,15 @@ _READERS: dict[int, Callable[[Sequence[Raw]], Op]] = {
 }
 
 ACCOUNTS_LEVEL = 2
-"""The feature level of groups that have accounts: raised when the first one is made."""
+"""The feature level of replica groups with accounts. Set when the first account is created."""
 TRIM_LEVEL = 3
-"""Raised when a topic first gets a retention of its own or logical queues, or is purged."""
+"""Set when a topic first gets its own retention limits or logical queues, or is purged."""
 LEVEL_4 = 4
-"""Raised when a feature that needs it is first used; docs/upgrade.md lists them."""
+"""Set when a feature that needs it is first used. docs/upgrade.md lists them."""
 LEVEL_5 = 5
-"""Raised by the first pop of a logical queue: an older leader would look its leases up in a physical queue."""
+"""Set by the first pop of a logical queue, whose leases an older leader would look up in a physical queue."""
 LEVEL_6 = 6
-"""Raised by the first parent of lite topics: an older leader would move waiting messages to a retry topic."""
+"""Set by the first parent of lite topics, whose waiting messages an older leader would move to a retry topic."""
 LEVEL_OF: Mapping[int, int] = {
     **dict.fromkeys(_READERS, 1),
     **dict.fromkeys((AccountPut.code, AccountDel.code, Audited.code), ACCOUNTS_LEVEL),
@@ -505,28 +506,28 @@ LEVEL_OF: Mapping[int, int] = {
     **dict.fromkeys((CompactedTopicPut.code, Compacted.code), LEVEL_4),
     LogicalTopicPut.code: TRIM_LEVEL,
 }
-"""The feature level from which a code may be written."""
+"""Op code → the lowest feature level at which it may be written."""
 
 
 def encode_op(op: Op) -> bytes:
-    """One op as canonical CBOR, to be put together by `assemble`."""
+    """Encode one op as canonical CBOR, for `assemble`."""
     return cbor2.dumps([op.code, *op.fields()], canonical=True)
 
 
 def assemble(log_time_ms: int, ops: Sequence[bytes]) -> bytes:
-    """The payload around ops that are encoded already. No ops: no payload."""
+    """Build a payload from encoded ops. Without ops, the payload is empty."""
     if not ops:
         return b""
     return b"".join((b"\x83\x01", cbor2.dumps(log_time_ms), _array_head(len(ops)), *ops))
 
 
 def encode_payload(log_time_ms: int, ops: Sequence[Op]) -> bytes:
-    """The payload of `ops`, in their order."""
+    """Encode `ops` as a payload, in order."""
     return assemble(log_time_ms, [encode_op(op) for op in ops])
 
 
 def decode_payload(payload: bytes | memoryview) -> tuple[int, list[Op]]:
-    """Return log time and ops. Raises `NewerVersion` for what is unknown, `ControlError` for what is malformed."""
+    """Return the log time and the ops. Raises `NewerVersion` if any is unknown, `ControlError` if malformed."""
     log_time, rows = _open_payload(payload)
     if not isinstance(rows, list):
         raise ControlError("control payload is not [version, time, ops]")
@@ -534,20 +535,22 @@ def decode_payload(payload: bytes | memoryview) -> tuple[int, list[Op]]:
 
 
 def log_time_of(payload: bytes | memoryview) -> int:
-    """The log time of any control payload, a membership's too. Raises as `decode_payload` does."""
+    """Return the log time of any control payload, including a membership's. Raises like `decode_payload`."""
     return _open_payload(payload)[0]
 
 
 def _open_payload(payload: bytes | memoryview) -> tuple[int, Raw]:
     try:
         raw = cbor2.loads(payload)
-    except Exception as problem:  # whatever the decoder raises: the bytes are no CBOR
+    except Exception as problem:  # any decoder error means that the bytes are not CBOR
         raise ControlError(f"control payload of {len(payload)} bytes is not CBOR: {problem}") from problem
     if not isinstance(raw, list) or len(raw) != 3:
         raise ControlError("control payload is not [version, time, ops]")
     version, log_time, content = raw
     if version != FORMAT:
-        raise NewerVersion(f"control payload version {version!r}: written by a newer version; this one knows {FORMAT}")
+        raise NewerVersion(
+            f"control payload version {version!r} was written by a newer version of trimq; this version supports {FORMAT}"
+        )
     if type(log_time) is not int or log_time < 0:
         raise ControlError("control payload is not [version, time, ops]")
     return log_time, content
@@ -558,7 +561,7 @@ def _decode_op(row: Raw) -> Op:
         raise ControlError(f"op is not an array: {row!r:.80}")
     reader = _READERS.get(row[0]) if type(row[0]) is int else None
     if reader is None:
-        raise NewerVersion(f"op code {row[0]!r:.20}: written by a newer version of this program")
+        raise NewerVersion(f"op code {row[0]!r:.20} was written by a newer version of trimq")
     try:
         return reader(row[1:])
     except (TypeError, ValueError) as problem:
@@ -574,7 +577,7 @@ def _array_head(count: int) -> bytes:
 
 
 def _run(row: Sequence[Raw]) -> ProducerRun:
-    # One for nearly every message of our own clients: checked in one go, and slowly only to name what is wrong.
+    # Hot path: nearly every message from trimq's client has a run, so all fields are checked in one expression.
     run = ProducerRun(*row)
     pid, epoch, first, size, floor, ordinal = run
     if (
@@ -587,4 +590,4 @@ def _run(row: Sequence[Raw]) -> ProducerRun:
         and 0 <= ordinal <= QUEUE_MAX
     ):
         return run
-    raise ValueError(f"{list(row)!r:.120} is no producer run")
+    raise ValueError(f"invalid producer run {list(row)!r:.120}")

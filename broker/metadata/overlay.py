@@ -1,9 +1,9 @@
-"""A mapping over a mapping: the leader's changes on top of the applied state.
+"""An overlay mapping: the leader's changes on top of the applied state.
 
-The leader decides with what *will be* applied: applied state plus the entries in (dispatched, last] and in its open
-batch. Every table works on a `MutableMapping`, so the same code serves the applied state (a plain dict) and the
-leader's view (this). What is written here is stamped with the index of the entry that carries it and forgotten as soon
-as that entry is applied: from then on the base says the same.
+The leader decides based on what *will be* applied: the applied state plus the entries in (dispatched, last] and its
+open batch. Every table works on a `MutableMapping`, so the same code serves the applied state (a plain dict) and the
+leader's view (an `OverlayDict`). Each change is stamped with the index of its entry, and is dropped as soon as that
+entry is applied, because the base then has the same value.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ V = TypeVar("V")
 
 
 class Stamp:
-    """The index of the entry whose changes are being made; shared by all overlays of one view."""
+    """The index of the entry to which current changes belong. Shared by all overlays of one view."""
 
     __slots__ = ("index",)
 
@@ -31,7 +31,7 @@ _GONE: Final = object()
 
 
 class OverlayDict(MutableMapping[K, V], Generic[K, V]):
-    """`base` as it will be. `forget(applied)` drops changes that the base has by now."""
+    """`base` with pending changes on top. `forget(applied)` drops the changes that have reached the base."""
 
     __slots__ = ("_base", "_own", "_stamp", "log")
 
@@ -40,7 +40,7 @@ class OverlayDict(MutableMapping[K, V], Generic[K, V]):
         self._stamp = stamp
         self._own: dict[K, tuple[Any, int]] = {}  # Any: a value, or `_GONE`
         self.log: deque[tuple[int, K]] = deque()
-        """What was changed by which entry, for `forget`."""
+        """(entry index, key) of each change, for `forget`."""
 
     def __getitem__(self, key: K) -> V:
         own = self._own.get(key)
@@ -52,7 +52,7 @@ class OverlayDict(MutableMapping[K, V], Generic[K, V]):
         return value
 
     def find(self, key: K) -> V | None:
-        """Like `get`, without the price of an exception for a missing key."""
+        """Like `get`, but without the cost of an exception for a missing key."""
         own = self._own.get(key)
         if own is None:
             return self._base.get(key)
@@ -70,7 +70,7 @@ class OverlayDict(MutableMapping[K, V], Generic[K, V]):
         self.log.append((self._stamp.index, key))
 
     def __contains__(self, key: object) -> bool:
-        own = self._own.get(cast(K, key))  # any object may be asked for
+        own = self._own.get(cast(K, key))  # `in` accepts any object
         return key in self._base if own is None else own[0] is not _GONE
 
     def __iter__(self) -> Iterator[K]:
@@ -86,11 +86,11 @@ class OverlayDict(MutableMapping[K, V], Generic[K, V]):
 
     @property
     def own_count(self) -> int:
-        """How many keys differ from the base, or may."""
+        """The number of keys that may differ from the base."""
         return len(self._own)
 
     def forget(self, applied: int) -> None:
-        """Entries up to `applied` are in the base now."""
+        """Drop the changes of entries up to `applied`, which are now in the base."""
         log = self.log
         while log and log[0][0] <= applied:
             key = log.popleft()[1]

@@ -1,15 +1,15 @@
-"""Messages that pop consumers hold, as the log has them: a function of ops 32 to 36.
+"""The messages that pop consumers have leased, derived from ops 32 to 36.
 
-Per consumer group and queue there is a `PopQueue` for as long as something is invisible there: where the next pop
-begins, and which messages are out under which handle. When the last one is done the queue's state is one number, the
-committed consumer offset, and the `PopQueue` goes: consumers that keep up cost no memory between two pops. The
-committed offset is the smallest message that is not done, unless the group has changed to pull or ordered pop: these
-go on after the popped messages, whose leases run out as usual.
+A `PopQueue` exists for a consumer group and queue as long as any of its messages is invisible. It holds the offset at
+which the next pop starts, and the receipt handle of each message in flight. When the last one is finished, the queue's
+state is just the committed consumer offset, and the `PopQueue` is removed. So consumers that keep up use no memory
+between pops. The committed offset is that of the first unfinished message, unless the group has switched to pull or
+ordered pop. Those continue after the popped messages, whose leases expire as usual.
 
-Ordered consumers (`OrderedBatch`) hold one batch per queue, and nothing else of that queue is given out meanwhile.
+An ordered consumer holds one batch per queue (`OrderedBatch`), and the queue delivers nothing else meanwhile.
 
-The leader's view has its own copy of a queue's state, since a pop must see what the pop before it took, committed or
-not. It keeps that copy until the queue is empty, so only a new leader ever copies leases.
+The leader's view has its own copy of a queue's state, since a pop must see what the previous pop leased, committed or
+not. The view keeps that copy until the queue has no leases, so only a new leader ever copies leases.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ Place = tuple[int, int]
 
 
 class PopView(Protocol):
-    """What the applied table and the leader's view of it have in common."""
+    """The interface shared by the applied table and the leader's overlay."""
 
     def queue(self, gid: int, key: int) -> PopQueue | None:
-        """Do not change it."""
+        """Return the leases of a queue, if any. Do not modify the result."""
         ...
 
     def batch(self, gid: int, key: int) -> OrderedBatch | None: ...
@@ -50,7 +50,7 @@ class PopView(Protocol):
 
 
 class _Applies(ABC):
-    """How ops change the table; the two tables differ in how they get at a queue."""
+    """The logic for applying ops, shared by both tables. They differ only in how they access a queue."""
 
     __slots__ = ()
 
@@ -70,7 +70,7 @@ class _Applies(ABC):
     def _keep_mode(self, op: RequestMode) -> None: ...
 
     def apply(self, op: PopOp, offsets: OffsetsView) -> None:
-        """Change the table, and the consumer offsets that follow from it. Offsets never go back here."""
+        """Apply an op to the table and to the consumer offsets that depend on it. Offsets only ever advance here."""
         match op:
             case PopTake():
                 self._take(op, offsets)
@@ -160,7 +160,7 @@ class PopTable(_Applies):
         return self._modes.get((topic, group))
 
     def modes(self) -> Mapping[tuple[str, str], tuple[str, int]]:
-        """(topic, group) → (mode, share)."""
+        """Return (topic, group) → (mode, share)."""
         return self._modes
 
     def places(self) -> Iterator[Place]:
@@ -171,7 +171,7 @@ class PopTable(_Applies):
 
     @property
     def invisible(self) -> int:
-        """Messages that are out."""
+        """The number of messages in flight for unordered consumers."""
         return sum(map(len, self._queues.values()))
 
     def _change(self, gid: int, key: int) -> PopQueue | None:
@@ -193,7 +193,7 @@ class PopTable(_Applies):
         self._modes[op.topic, op.group] = (op.mode, op.share)
 
     def drop(self, gid: int, key: int) -> None:
-        """The group's offset of this queue was reset: no consumer owns what is out any more."""
+        """Drop all leases of a queue, because the consumer group's offset was reset."""
         self._queues.pop((gid, key), None)
         self._batches.pop((gid, key), None)
 
@@ -239,13 +239,13 @@ class PopTable(_Applies):
             (gid, key): OrderedBatch(pop_ms, until_ms, attempt, tuple(offsets), frozenset(done), hidden, counts)
             for gid, key, pop_ms, until_ms, attempt, offsets, done, hidden, counts in data["batches"]
         }
-        for gid, key, released in data.get("released", ()):  # a key of its own, which earlier versions ignore
+        for gid, key, released in data.get("released", ()):  # a separate key, which earlier versions ignore
             self._batches[gid, key] = replace(self._batches[gid, key], released=frozenset(released))
         self._modes = {(topic, group): (mode, share) for topic, group, mode, share in data["modes"]}
 
 
 class PopOverlay(_Applies):
-    """The table as it will be when everything in flight is applied: copies of what is touched, over the applied one."""
+    """The table as it will be once everything in flight is applied: modified copies over the applied table."""
 
     __slots__ = ("_base", "_batches", "_log", "_modes", "_queues", "_stamp")
 
@@ -308,7 +308,7 @@ class PopOverlay(_Applies):
         self._keep_batch(gid, key, None)
 
     def drop_topic(self, tid: int) -> None:
-        """Ids are never used again, so only what is in hand has to go."""
+        """Drop a topic's existing leases. That is enough, because topic ids are never reused."""
         for place in [each for each in (*self.places(), *self.batches()) if each[1] >> 16 == tid]:
             self.drop(*place)
 
@@ -317,7 +317,7 @@ class PopOverlay(_Applies):
             self.drop(*place)
 
     def forget(self, applied: int) -> None:
-        """Entries up to `applied` are in the base now. A queue with messages in flight keeps its copy."""
+        """Drop the changes of entries up to `applied`. A queue with messages in flight keeps its copy."""
         log = self._log
         while log and log[0][0] <= applied:
             place = log.popleft()[1]
@@ -331,7 +331,7 @@ class PopOverlay(_Applies):
             del self._modes[names]
 
     def start_over(self) -> None:
-        """The base was applied past everything that was laid over it: copies would miss what lies between."""
+        """Drop all copies. The base has advanced past the overlay, so they would miss the changes in between."""
         self._queues.clear()
         self._batches.clear()
         self._modes.clear()

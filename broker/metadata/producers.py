@@ -1,12 +1,13 @@
-"""Producer sequences: how repeated sends of trimq's own clients are recognised. A function of op 7.
+"""Producer sequence numbers, which deduplicate the sends of trimq's clients. They are derived from op 7.
 
-Per producer (`pid`): epoch, next sequence, and the *runs* above the producer's floor: which sequences were stored
-together and where. A producer's state is one immutable tuple, replaced whole: so the leader's overlay can share it and
-a snapshot is a copy of one dict. The floor is in the op, so every replica prunes alike, and memory is what is in
-flight. Above `PRODUCERS_MAX` producers the least recently used, in log order, goes.
+For each producer (`pid`), the table holds its epoch, its next sequence number, and the *runs* above its floor: which
+sequence numbers were stored together, and where. A producer's state is one immutable tuple that is replaced as a whole,
+so the leader's overlay can share it and a snapshot is a copy of one dict. The floor is part of the op, so all replicas
+prune identically, and memory use is proportional to what is in flight. Above `PRODUCERS_MAX` producers, the least
+recently used one, in log order, is evicted.
 
-Judging a request (`validate`) and advancing the state (`advance`) are pure functions, used by the leader before an
-entry exists and by every replica when it is applied. Applying never judges: what is in the log counts.
+`validate` and `advance` are pure functions. The leader uses them before an entry exists, and every replica uses
+`advance` when the entry is applied. Applying never validates, because the log is authoritative.
 """
 
 from __future__ import annotations
@@ -32,25 +33,25 @@ __all__ = [
 
 PRODUCERS_MAX = 65_536
 RUNS_MAX = 1_024
-"""More runs above the floor than this are refused: our client has at most 64 unsettled requests."""
+"""The limit on runs above a producer's floor. trimq's client has at most 64 unsettled requests."""
 
 
 class SequenceRun(NamedTuple):
-    """Sequences `first .. first + size` and the records they became, consecutive in one queue."""
+    """The sequence numbers [`first`, `first + size`) and their records, which are consecutive in one queue."""
 
     first: int
     size: int
     queue_id: int
     queue_offset: int
-    """Of the first record."""
+    """The queue offset of the first record."""
     position: int
-    """Of the first record."""
+    """The position of the first record."""
     more: bytes = b""
     """Positions of the other records (`pack_positions`)."""
 
 
 class ProducerState(NamedTuple):
-    """One producer. Invariant: `floor <= next`, every run ends above `floor` and at or below `next`."""
+    """The state of one producer. Invariant: `floor <= next`, and every run ends above `floor` and at or below `next`."""
 
     epoch: int
     next: int
@@ -63,22 +64,22 @@ UNKNOWN = ProducerState(0, 0, 0, ())
 
 
 class SequenceResult(enum.Enum):
-    """What a request's sequence says about it."""
+    """The result of validating a request's sequence number."""
 
     NEW = enum.auto()
-    """The next one: store it."""
+    """The expected sequence number, so the request is stored."""
     DUPLICATE = enum.auto()
-    """Stored before, under the same sequence and count."""
+    """Already stored, with the same sequence number and count."""
     STALE = enum.auto()
-    """Below the next one and not remembered: the producer itself declared it settled."""
+    """Below the expected number and not remembered: the producer has declared it settled."""
     EARLY = enum.auto()
-    """Sequences before it are missing: resend in order."""
+    """Earlier sequence numbers are missing, so the producer must resend in order."""
 
 
 def validate(state: ProducerState | None, epoch: int, first: int, count: int, floor: int) -> tuple[SequenceResult, int]:
-    """The verdict and the sequence that is expected next. An unknown producer's next counts as 0.
+    """Return the result for a request and the next expected sequence number, which starts at 0.
 
-    A higher epoch starts afresh; a lower one is fenced off: stale.
+    A higher epoch resets the producer's state. A lower epoch is fenced, and its requests are stale.
     """
     if state is None or epoch > state.epoch:
         state = UNKNOWN
@@ -95,7 +96,7 @@ def validate(state: ProducerState | None, epoch: int, first: int, count: int, fl
 
 
 def find_run(state: ProducerState, first: int, count: int) -> SequenceRun | None:
-    """The run of exactly these sequences."""
+    """Return the run with exactly these sequence numbers, or None."""
     for run in state.runs:
         if run.first == first:
             return run if run.size == count else None
@@ -103,7 +104,7 @@ def find_run(state: ProducerState, first: int, count: int) -> SequenceRun | None
 
 
 def advance(state: ProducerState | None, epoch: int, run: SequenceRun, floor: int) -> ProducerState:
-    """The state after `run` was stored and everything below `floor` declared settled."""
+    """Return the state after `run` was stored and everything below `floor` was declared settled."""
     end = run.first + run.size
     if state is None or epoch > state.epoch:
         return ProducerState(epoch, end, floor if floor < end else end, (run,))
@@ -119,12 +120,12 @@ def advance(state: ProducerState | None, epoch: int, run: SequenceRun, floor: in
 
 
 def pack_positions(positions: Sequence[int]) -> bytes:
-    """Positions after the first one of a run, 8 bytes each."""
+    """Pack the positions of a run's records after the first, in 8 bytes each."""
     return struct.pack(f">{len(positions)}Q", *positions) if positions else b""
 
 
 def unpack_positions(run: SequenceRun) -> list[int]:
-    """Positions of all records of a run."""
+    """Return the positions of all records of a run."""
     return [run.position, *struct.unpack(f">{len(run.more) // 8}Q", run.more)]
 
 
@@ -144,9 +145,9 @@ class Producers:
         return self._states.get(pid)
 
     def apply(self, pid: int, epoch: int, run: SequenceRun, floor: int) -> None:
-        """A run of the log."""
+        """Apply a run from the log."""
         states = self._states
-        # Taken out and put back: the dict's order is the order of last use.
+        # Remove and reinsert, so that the dict is ordered by last use.
         states[pid] = advance(states.pop(pid, None), epoch, run, floor)
         if len(states) > self._limit:
             del states[next(iter(states))]

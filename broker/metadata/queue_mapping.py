@@ -1,11 +1,12 @@
-"""What one replica group knows of a topic's logical queues: a part of the topic, written by op 45.
+"""One replica group's view of a topic's logical queues. It is part of the topic, and is written by op 45.
 
-A logical queue is a *chain* of *pieces*. A piece is one physical queue of one replica group. All pieces but the last
-are *sealed*: they take no message any more, and their sizes are known. The group of the last piece is the queue's
-*home*. It alone stores new messages, and it has the consumers' offsets and locks, under the logical queue's number.
+A logical queue is a *chain* of *mapping items*. An item is one physical queue of one replica group. All items but the
+last are *sealed*: they accept no more messages, and their sizes are known. The replica group of the last item is the
+queue's *owner*. Only the owner stores new messages, and it holds the consumers' offsets and locks under the logical
+queue's number.
 
-A group keeps the chain of a queue that has left it. That tells it where requests go, and keeps a late copy of an old
-hand-over from bringing the queue back.
+A replica group keeps the chain of a queue that has moved away. It uses the chain to forward requests, and to keep a
+late copy of an old handover from bringing the queue back.
 """
 
 from __future__ import annotations
@@ -33,25 +34,25 @@ __all__ = [
 OPEN: Final = -1
 UNDECIDED: Final = -1
 BLOCK: Final = 10_000
-"""mqadmin begins a piece at a multiple of this, at least half of it after the end of the piece before."""
+"""mqadmin starts an item at a multiple of this, at least half a block after the end of the previous item."""
 
 
 class ChainItem(NamedTuple):
-    """One physical queue as a part of a logical one."""
+    """A mapping item: one physical queue as part of a logical queue."""
 
     generation: int
-    """How often the logical queue had moved when this piece began."""
+    """The number of times that the logical queue had moved when this item was created."""
     group: str
     queue: int
     start: int
-    """The logical offset of its physical offset 0. `UNDECIDED`: mqadmin names it in a later step of the move."""
+    """The logical offset of physical offset 0, or `UNDECIDED` until mqadmin sets it in a later step of the move."""
     size: int = OPEN
     sealed_ms: int = 0
-    """An open item keeps the queue's identity here instead (`uid_of`): every version hands this column over."""
+    """An open item stores the queue's identity here instead (`uid_of`), because every version hands this field over."""
 
     @property
     def end(self) -> int:
-        """The logical offset after a sealed piece."""
+        """The logical offset after a sealed item."""
         return self.start + self.size
 
 
@@ -59,7 +60,7 @@ Chain: TypeAlias = tuple[ChainItem, ...]
 
 
 def read_chain(rows: Sequence[Raw]) -> Chain:
-    """Raises `ValueError` or `TypeError` for what is no chain."""
+    """Parse and validate a chain. Raises `ValueError` or `TypeError` if it is malformed."""
     chain = tuple(
         ChainItem(
             integer(gen), text(group), integer(queue, 0, QUEUE_MAX), integer(start, -1), integer(size, -1), integer(ms)
@@ -67,12 +68,12 @@ def read_chain(rows: Sequence[Raw]) -> Chain:
         for gen, group, queue, start, size, ms in rows
     )
     if not chain or chain[0].start < 0 or chain[-1].size != OPEN or any(min(p.start, p.size) < 0 for p in chain[:-1]):
-        raise ValueError("a chain is some sealed pieces and an open one")
+        raise ValueError("a chain must consist of zero or more sealed mapping items followed by an open one")
     return chain
 
 
 def decided(chain: Chain, start: int = UNDECIDED) -> Chain:
-    """With a start for a last piece that has none: this one, or the one that mqadmin would have chosen."""
+    """Return the chain with an undecided last start set to `start`, or by default to what mqadmin would choose."""
     if chain[-1].start != UNDECIDED:
         return chain
     if start == UNDECIDED:
@@ -81,7 +82,10 @@ def decided(chain: Chain, start: int = UNDECIDED) -> Chain:
 
 
 def continued(chain: Chain, size: int, now_ms: int, group: str, queue: int, *, gap: bool) -> Chain:
-    """Sealed at `size` messages, with a new piece in another group. `gap`: mqadmin will say where that starts."""
+    """Return the chain sealed at `size` messages, with a new item in another replica group.
+
+    With `gap`, the start of the new item is left for mqadmin to set.
+    """
     *before, last = decided(chain)
     sealed = last._replace(size=size, sealed_ms=now_ms)
     following = ChainItem(last.generation + 1, group, queue, UNDECIDED if gap else sealed.end)
@@ -89,7 +93,7 @@ def continued(chain: Chain, size: int, now_ms: int, group: str, queue: int, *, g
 
 
 def uid_of(chain: Chain) -> int:
-    """The identity that a queue has brought along from its first owner; 0 if it has brought none."""
+    """Return the identity that a queue has kept from its first owner, or 0 if it has none."""
     return chain[-1].sealed_ms
 
 
@@ -99,29 +103,29 @@ def with_uid(chain: Chain, uid: int) -> Chain:
 
 @dataclass(frozen=True)
 class QueueMapping:
-    """The logical queues of one topic, as replica group `group` knows them."""
+    """The logical queues of one topic, as seen by replica group `group`."""
 
     group: str
     epoch: int
-    """Set by tools, which expect the same one in all groups. Who is a queue's home does not depend on it."""
+    """Set by tools, which expect the same value in all replica groups. Ownership does not depend on it."""
     total: int
     chains: Mapping[int, Chain] = field(default_factory=dict)
     leaving: frozenset[int] = frozenset()
-    """Queues that are sealed here, and whose new home has not confirmed that it has them."""
+    """Queues that are sealed here, and whose new owner has not confirmed the handover."""
 
     @cached_property
     def owned(self) -> Mapping[int, Chain]:
-        """The chains of the queues whose home this group is."""
+        """The chains of the queues that this replica group owns."""
         return {queue: chain for queue, chain in sorted(self.chains.items()) if chain[-1].group == self.group}
 
     @cached_property
     def open(self) -> frozenset[int]:
-        """The physical queues that take messages."""
+        """The physical queues that accept messages."""
         return frozenset(chain[-1].queue for chain in self.owned.values())
 
     @cached_property
     def items(self) -> Mapping[int, tuple[int, ChainItem]]:
-        """Physical queue of this group → the logical queue that it belongs to, and as which piece."""
+        """Physical queue of this replica group → its logical queue and mapping item."""
         chains = self.chains.items()
         return {item.queue: (queue, item) for queue, chain in chains for item in chain if item.group == self.group}
 
@@ -129,12 +133,12 @@ class QueueMapping:
         return replace(self, chains={**self.chains, **chains})
 
     def end(self, queue: int, size: int) -> int:
-        """The logical offset after what can be read of a queue at home, whose open piece has `size` messages."""
+        """Return the logical end offset of what is readable in an owned queue whose open item has `size` messages."""
         chain = self.owned[queue]
         return chain[-2].end if chain[-1].start == UNDECIDED else chain[-1].start + size
 
     def sealed_after(self, queue: int, offset: int) -> int:
-        """How many messages the sealed pieces of a queue have from a logical offset on."""
+        """Return the number of messages at or after a logical offset in a queue's sealed items."""
         return sum(min(item.size, max(0, item.end - offset)) for item in self.chains[queue][:-1])
 
     def fields(self) -> list[Raw]:

@@ -1,4 +1,4 @@
-"""The dead letters that were redriven one by one: a progress row of offsets per consumer group and queue."""
+"""The dead letters that were redriven individually: one progress row of offsets per consumer group and queue."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ _KIND: Final = "redriven"
 
 
 def get(tables: Tables, gid: int, key: int) -> list[int]:
-    """The marked offsets, ascending. Some may lie below the group's committed offset."""
+    """Return the marked offsets, ascending. Some may be below the group's committed offset."""
     return [int(each) for each in str(tables.progress.get(_KIND, f"{gid}:{key}") or "").split()]
 
 
 def op(gid: int, key: int, offsets: Iterable[int]) -> ProgressPut:
-    """The operation that replaces the marks with these ascending offsets."""
+    """Return the op that replaces the marks with these ascending offsets."""
     return ProgressPut(_KIND, f"{gid}:{key}", " ".join(map(str, offsets)))

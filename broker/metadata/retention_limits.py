@@ -1,4 +1,4 @@
-"""The limits of age and size that a topic's attributes set."""
+"""The age and size limits that a topic's attributes set."""
 
 from __future__ import annotations
 
@@ -19,26 +19,26 @@ def _age_ms(text: str) -> int:
 
 
 _PARSERS: Final = {
-    KEEP_TIME: typed_values.Parser(_age_ms, "a number of hours, or from 1s on a time such as 30m or 2d"),
+    KEEP_TIME: typed_values.Parser(_age_ms, "a number of hours, or a duration of at least 1s such as 30m or 2d"),
     KEEP_BYTES: typed_values.integer(1, 1 << 50, unit="bytes"),
 }
 
 
 class RetentionLimits(NamedTuple):
-    """What each queue of a topic keeps at most; 0: as much as the log does."""
+    """The retention limits for each queue of a topic. 0 means that only the log's retention applies."""
 
     age_ms: int = 0
     size: int = 0
 
     @classmethod
     def of(cls, attributes: Mapping[str, str]) -> RetentionLimits:
-        """Raises `ConfigError`."""
+        """Parse the limits from a topic's attributes. Raises `ConfigError`."""
         given = {name: attributes.get(name, "-1") for name in _PARSERS}
         return cls(*(0 if text == "-1" else _PARSERS[name].parse(name, text) for name, text in given.items()))
 
     @classmethod
     def stored(cls, attributes: Mapping[str, str]) -> RetentionLimits:
-        """Like `of`, for attributes from the log. Early versions stored any text; an invalid one deletes nothing."""
+        """Like `of`, but invalid attributes set no limits. Early versions stored any text in the log."""
         try:
             return cls.of(attributes)
         except typed_values.ConfigError:

@@ -6,8 +6,8 @@
 | `%RETRY%group+topic` | retries for members that pop | the group's subscription to the topic |
 | `%RETRY%group_topic` | the same, stored by earlier releases | found from the offsets: `legacy_owners` |
 
-Groups and topics cannot have a `+` in their names, so the first two are unambiguous. The third is not, but it remains
-the name that pop consumers put into acknowledgements: RocketMQ's clients before 5.2 know no other.
+Group and topic names cannot contain `+`, so the first two forms are unambiguous. The third is not, but pop consumers
+still use it in acknowledgements, because RocketMQ's clients before 5.2 support no other form.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def is_retry(name: str) -> bool:
 
 
 def named_owner(name: str, requester: str = "") -> RetryOwner:
-    """The owner that a retry topic's name spells. A legacy name is recognised only as one of the group `requester`."""
+    """Parse the owner from a retry topic's name. A legacy name is recognised only for the group `requester`."""
     if requester and "+" not in name and name.startswith(prefix := legacy_name("", requester)):
         return RetryOwner(requester, name.removeprefix(prefix))
     group, _, topic = name.removeprefix(RETRY_PREFIX).partition("+")
@@ -67,17 +67,17 @@ def named_owner(name: str, requester: str = "") -> RetryOwner:
 
 
 def subscribed_topic(name: str, group: str = "") -> str:
-    """The topic whose pop retries this one holds; any other name is returned as it is."""
+    """Return the topic whose pop retries `name` holds. Any other name is returned unchanged."""
     return (named_owner(name, group).topic or name) if is_retry(name) else name
 
 
 def pop_retries(tables: Tables, group: str, topic: str) -> Topic | None:
-    """A subscription's pop retry topic. It is created with its first message."""
+    """Return a subscription's pop retry topic, or None if it has had no message yet."""
     return tables.topics.get(retry_topic(group, topic).encode())
 
 
 def retry_destination(tables: Tables, group: str, origin: str, source: str) -> str:
-    """The topic for the next attempt at a popped message that was sent to `origin` and now lies in `source`."""
+    """Return the topic for the next attempt of a popped message that was sent to `origin` and is now in `source`."""
     info = tables.groups.get(group)
     subscription = tables.subscriptions.get(info.gid, origin) if info is not None else None
     pulls = subscription is not None and subscription.mode == "pull"
@@ -85,7 +85,7 @@ def retry_destination(tables: Tables, group: str, origin: str, source: str) -> s
 
 
 def acknowledged_topic(tables: Tables, group: str, named: str, queue: int, offset: int, pop_ms: int) -> str:
-    """The topic that holds a popped message, from the name in its acknowledgement."""
+    """Return the topic that holds a popped message, given the name in its acknowledgement."""
     origin = subscribed_topic(named, group)
     if origin == named or "+" in named:
         return named
@@ -99,7 +99,7 @@ def acknowledged_topic(tables: Tables, group: str, named: str, queue: int, offse
 
 
 def possible_owners(tables: Tables, name: str) -> Iterator[RetryOwner]:
-    """Every reading of a retry topic's name whose group exists, or was deleted with its offsets kept."""
+    """Yield each way to parse a retry topic's name whose group exists, or was deleted with its offsets kept."""
     readings = [named_owner(name)]
     if "+" not in name:
         rest = name.removeprefix(RETRY_PREFIX)
@@ -109,12 +109,12 @@ def possible_owners(tables: Tables, name: str) -> Iterator[RetryOwner]:
 
 
 def has_rival(tables: Tables, name: str, group: str) -> bool:
-    """Whether a group other than `group` could own a retry topic. Only a change of groups changes the result."""
+    """Return whether a group other than `group` could own a retry topic. The result changes only when groups do."""
     return "+" not in name and any(each.group != group for each in possible_owners(tables, name))
 
 
 def owners(tables: Tables, name: str) -> list[RetryOwner]:
-    """The owners of a retry topic: one, except for a legacy name."""
+    """Return the owners of a retry topic. There is exactly one, except for a legacy name."""
     named = named_owner(name)
     exists = tables.topics.get(name.encode()) is not None
     if named.topic or tables.groups.get(named.group) is not None or (exists and named.group in tables.groups.retired):
@@ -123,7 +123,7 @@ def owners(tables: Tables, name: str) -> list[RetryOwner]:
 
 
 def legacy_owners(tables: Tables, name: str) -> list[RetryOwner]:
-    """The subscriptions whose pop retries an earlier release may have stored in this topic."""
+    """Return the subscriptions whose pop retries an earlier release may have stored in this topic."""
     if "+" in name or tables.topics.get(name.encode()) is None:
         return []
     readings = list(possible_owners(tables, name))
@@ -131,11 +131,11 @@ def legacy_owners(tables: Tables, name: str) -> list[RetryOwner]:
     readers = [each for each in subscriptions if _has_offsets(tables, each.group, name)]
     if readers or len(subscriptions) < len(readings):
         return readers
-    return legacy_subscribers(tables, name)  # none has popped since the first retry
+    return legacy_subscribers(tables, name)  # no group has popped since the first retry
 
 
 def legacy_subscribers(tables: Tables, name: str) -> list[RetryOwner]:
-    """All subscriptions that this legacy name could stand for."""
+    """Return all subscriptions to which this legacy name could refer."""
     return [
         each
         for each in possible_owners(tables, name)
@@ -144,12 +144,12 @@ def legacy_subscribers(tables: Tables, name: str) -> list[RetryOwner]:
 
 
 def deletions_with_group(tables: Tables, group: str) -> list[TopicDel]:
-    """The operations that delete the pop retry topics of a group's subscriptions."""
+    """Return the ops that delete the pop retry topics of a group's subscriptions."""
     return [TopicDel(tid) for tid, found in _pop_retry_topics(tables) if all(each.group == group for each in found)]
 
 
 def deletions_with_topic(tables: Tables, topic: str) -> list[TopicDel]:
-    """The operations that delete the pop retry topics of all subscriptions to a topic."""
+    """Return the ops that delete the pop retry topics of all subscriptions to a topic."""
     return [TopicDel(tid) for tid, found in _pop_retry_topics(tables) if all(each.topic == topic for each in found)]
 
 

@@ -1,12 +1,12 @@
-"""Settings of a whole replica group, its feature level and in-sync set, and the cursors of its services.
+"""The settings of a whole replica group, its feature level and in-sync set, and the cursors of its services.
 
-**Settings** (`SettingsTable`) are a function of ops 12, 14 and 15. They are typed and allow-listed where they are
-*written* (`check_setting`); the table keeps texts. Code 25 writes them, and `broker.features.live_config` brings them
-into force.
+**Settings** (`SettingsTable`) are derived from ops 12, 14 and 15. They are checked against an allowlist and a type when
+they are *written* (`check_setting`), and the table stores them as strings. Request code 25 writes them, and
+`broker.features.live_config` puts them into effect.
 
-**Cursors** (`ProgressTable`) are a function of op 11. A service that moves messages (delay levels, timers,
-transactions) writes its cursor into the entry that carries what it delivered. So nothing is delivered twice or skipped,
-whoever leads next. Schedules and cuts are rows of that table too; op 60 removes one.
+**Cursors** (`ProgressTable`) are derived from op 11. A service that moves messages (delay levels, timers, transactions)
+writes its cursor in the same entry as the messages that it delivered. So nothing is delivered twice or skipped after a
+failover. Cron schedules and savepoints are rows of that table too. Op 60 deletes a row.
 """
 
 from __future__ import annotations
@@ -38,25 +38,26 @@ ALLOWED: Mapping[str, Callable[[str], bool]] = {
     "fileReservedTime": _count,
     "diskMaxUsedSpaceRatio": _percent,
 }
-"""Keys that may be changed for a running group, with the test of their values."""
+"""The keys that can be changed at runtime, each with the validator for its values."""
 
 
 def check_setting(key: str, value: str) -> None:
-    """Raise ValueError, naming key, value and what is allowed, unless the setting may be written."""
+    """Raise `ValueError` unless the key can be changed at runtime and the value is valid."""
     test = ALLOWED.get(key)
     if test is None:
-        raise ValueError(f"{key!r} cannot be changed while the group runs; allowed are {', '.join(ALLOWED)}")
+        raise ValueError(f"{key!r} cannot be changed at runtime; the keys that can are {', '.join(ALLOWED)}")
     if value and not test(value):
-        raise ValueError(f"{value!r} is no value for {key}")
+        raise ValueError(f"invalid value {value!r} for {key}")
 
 
 class SettingsTable:
-    """Texts by key, feature level, in-sync set."""
+    """The settings by key, the feature level and the in-sync set."""
 
     __slots__ = ("values",)
 
     def __init__(self, values: MutableMapping[str, Any] | None = None) -> None:
-        # Any: texts, and under keys that no setting can have the two singletons, so that one overlay serves all.
+        # Any: the settings are strings. The feature level and in-sync set have reserved keys, so one overlay serves
+        # all.
         self.values: MutableMapping[str, Any] = {} if values is None else values
 
     def get(self, key: str) -> str | None:
@@ -68,7 +69,7 @@ class SettingsTable:
 
     @property
     def feature_level(self) -> int:
-        """Ops above this level may not be written yet."""
+        """The current feature level. Ops above it may not be written yet."""
         level: int = self.values.get("feature", 1)
         return level
 
@@ -107,7 +108,7 @@ class SettingsTable:
 
 
 class ProgressTable:
-    """(kind, key) → value, as the service that owns the kind wrote it."""
+    """(kind, key) → value. The service that owns a kind defines its values."""
 
     __slots__ = ("values",)
 
@@ -118,7 +119,7 @@ class ProgressTable:
         return self.values.get((kind, key))
 
     def of_kind(self, kind: str) -> dict[int | str, Scalar]:
-        """A copy of all rows of a kind."""
+        """Return a copy of all rows of a kind."""
         return {key: value for (of, key), value in self.values.items() if of == kind}
 
     def put(self, kind: str, key: int | str, value: Scalar) -> None:

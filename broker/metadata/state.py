@@ -1,13 +1,13 @@
-"""The applied state of a replica group: every table that is a function of the log.
+"""The applied state of a replica group: every table that is derived from the log.
 
-The dispatcher of the store feeds it, on every replica alike, in log order and only with committed entries
-(`broker.store.dispatch.StateMachine`). Per entry: `apply_control` (if there is a payload), then `apply_records` (if
-there are records), then `entry_applied`. Nothing here waits, decides or refuses: what is in the log counts; an op that
-this version does not know stops the replica group.
+The store's dispatcher feeds it committed entries in log order, identically on every replica
+(`broker.store.dispatch.StateMachine`). For each entry it calls `apply_control` (if there is a payload), then
+`apply_records` (if there are records), then `entry_applied`. Nothing here blocks, makes decisions or rejects an op,
+because the log is authoritative. An unknown op stops the replica group.
 
-Others learn of changes through plain lists of callables, called synchronously and in order of registration:
-`on_touched` (long polls), `on_applied` (waiters for an entry; the leader's view), `on_topics` (registration),
-`on_topic_removed` and `on_trimmed` (the queue index), `on_groups`, `on_members`, `on_settings`, `on_accounts`.
+Listeners are plain lists of callables, which are called synchronously in order of registration: `on_touched` (long
+polls), `on_applied` (waiters for an entry, and the leader's view), `on_topics` (registration), `on_topic_removed` and
+`on_trimmed` (the queue index), `on_groups`, `on_members`, `on_settings` and `on_accounts`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ __all__ = ["SNAPSHOT_FORMAT", "UNIQ_KEY", "GroupState", "run_of", "uncovered"]
 
 SNAPSHOT_FORMAT = 1
 SNAPSHOT_WITH_ACCOUNTS = 2
-"""A version that knows no accounts must refuse such a snapshot: it would let everybody in."""
+"""A version without accounts must reject such a snapshot, or it would run without authentication."""
 SNAPSHOT_WITH_LOGICAL_QUEUES = 3
 SNAPSHOT_OF_LEVEL_4 = 4
 UNIQ_KEY = b"UNIQ_KEY"
@@ -60,28 +60,28 @@ class GroupState:
         self.id_window = IdWindow(period_ms=window_ms, count_max=window_count)
         self.change_times = ChangeTimes()
         self.compacted: dict[int, Blocks] = {}
-        """Each queue of a compacted topic, by its key. The queue index reads the same dict."""
+        """Queue key → blocks, for each queue of a compacted topic. The queue index reads the same dict."""
         self.membership_payload = b""
-        """Of the newest applied membership entry: snapshots carry it."""
+        """The payload of the newest applied membership entry. Snapshots include it."""
         self.applied_index = 0
         self.applied_end = 0
         """Position after the last applied entry."""
         self.applied_term = 0
-        """Term of the last applied entry, and the index that it names as committed; 0 after a snapshot was loaded."""
+        """The term of the last applied entry. This and its `commit_hint` are 0 after a snapshot was loaded."""
         self.commit_hint = 0
         self.log_time = 0
         """Log time of the last applied entry that has one, in milliseconds."""
         self.topics_changed = 0
-        """Index of the last entry that changed a topic: the counter of the registration's data version."""
+        """Index of the last entry that changed a topic. Registration uses it as the counter of its data version."""
 
         self.on_touched: list[Callable[[Mapping[int, int]], None]] = []
-        """Queue key → its new next offset."""
+        """Called with queue key → new next offset."""
         self.on_applied: list[Callable[[int, int], None]] = []
-        """Index of the entry and the position after it."""
+        """Called with the entry's index and end position."""
         self.on_topics: list[Callable[[], None]] = []
         self.on_topic_removed: list[Callable[[int], None]] = []
         self.on_trimmed: list[Callable[[int, int], None]] = []
-        """Queue key and its new first offset."""
+        """Called with a queue key and its new first offset."""
         self.on_groups: list[Callable[[], None]] = []
         self.on_members: list[Callable[[int], None]] = []
         self.on_settings: list[Callable[[], None]] = []
@@ -137,10 +137,10 @@ class GroupState:
     def transactions(self) -> Transactions:
         return self.tables.transactions
 
-    # --- what the dispatcher calls
+    # --- called by the dispatcher
 
     def apply_control(self, entry: Entry, payload: bytes) -> None:
-        """Apply the control payload of an entry. Raises `ops.NewerVersion` or `ops.ControlError`: the group stops."""
+        """Apply an entry's control payload. Raises `ops.NewerVersion` or `ops.ControlError`, which stop the group."""
         if entry.kind == EntryKind.MEMBERSHIP:
             self.log_time = max(self.log_time, ops.log_time_of(payload))
             self.membership_payload = bytes(payload)
@@ -162,19 +162,19 @@ class GroupState:
 
     def _enter_block(self, entry: Entry, op: ops.Compacted) -> None:
         key = ops.key_of(op.tid, op.queue)
-        if (blocks := self.compacted.get(key)) is not None:  # else its topic was deleted during the pass
+        if (blocks := self.compacted.get(key)) is not None:  # otherwise the topic was deleted during compaction
             blocks.put(op.first, Block(op.end, entry.position + entry.data.index(op.records), len(op.records)))
             self._callbacks.extend(partial(callback, key, op.end) for callback in self.on_trimmed)
 
     def topic_id(self, topic: bytes) -> int:
-        """The id under which a record's queue is kept. KeyError: the log is broken."""
+        """Return the id of a record's topic. Raises `KeyError` for an unknown topic, which means a corrupt log."""
         info = self.tables.topics.by_name.get(topic)
         if info is None:
             raise KeyError(topic.decode(errors="replace"))
         return info.tid
 
     def apply_records(self, entry: Entry, found: Columns) -> None:
-        """Enter producer runs and message ids of an entry's records. Called once per messages entry."""
+        """Record the producer runs and message ids of an entry's records. Called once per messages entry."""
         runs, own = self._runs, self._own
         self._runs, self._own = (), ()
         self.log_time = max(self.log_time, found.last_store_ms)
@@ -194,9 +194,9 @@ class GroupState:
         window.enter_all(found, covered)
 
     def entry_applied(self, entry: Entry, touched: Mapping[int, int]) -> None:
-        """The entry is applied in full; its messages can be read. Tells the listeners."""
-        assert not self._runs, f"entry {entry.index} names producer runs of records it does not have"
-        assert not self._own, f"entry {entry.index} marks records as own that it does not have"
+        """Finish applying an entry, whose messages are now readable, and call the listeners."""
+        assert not self._runs, f"entry {entry.index} has producer runs but no records"
+        assert not self._own, f"entry {entry.index} marks records as the broker's own but has none"
         self.applied_index = entry.index
         self.applied_end = entry.end
         self.applied_term, self.commit_hint = entry.term, entry.commit_hint
@@ -244,7 +244,7 @@ class GroupState:
     # --- snapshot
 
     def snapshot(self) -> Callable[[], bytes]:
-        """A flat copy of everything, now; the returned function encodes it and may run in a thread."""
+        """Take a flat copy of the state. Return a function that encodes it, which may run in a thread."""
         flat: dict[str, Any] = {  # Any: plain data of every table
             "topics": self.topics.flat(),
             "groups": self.groups.flat(),
@@ -280,14 +280,17 @@ class GroupState:
         return partial(_encode, head, flat)
 
     def restore(self, data: bytes) -> None:
-        """Become what `snapshot` saw. Raises `ops.NewerVersion` or `ops.ControlError`; the state is undefined then."""
+        """Restore the state from a snapshot.
+
+        Raises `ops.NewerVersion` or `ops.ControlError`, after which the state is undefined.
+        """
         try:
             raw = decode_snapshot(data)
             version = raw["format"]
         except Exception as problem:
             raise ops.ControlError(f"state snapshot of {len(data)} bytes is malformed: {problem!r}") from problem
         if version not in (SNAPSHOT_FORMAT, SNAPSHOT_WITH_ACCOUNTS, SNAPSHOT_WITH_LOGICAL_QUEUES, SNAPSHOT_OF_LEVEL_4):
-            raise ops.NewerVersion(f"state snapshot version {version!r}: written by a newer version of this program")
+            raise ops.NewerVersion(f"state snapshot version {version!r} was written by a newer version of trimq")
         try:
             for name, table in self._by_name().items():
                 table.restore(raw[name])
@@ -348,12 +351,12 @@ def _encode(head: Mapping[str, Any], flat: Mapping[str, Any]) -> bytes:
 
 
 def run_of(op: ops.ProducerRun, queue_id: int, offset: int, positions: Sequence[int]) -> SequenceRun:
-    """The run of records that an op 7 names: the place of its first record in the queue, and where all of them lie."""
+    """Build the `SequenceRun` for a run of op 7, from its first queue offset and the positions of its records."""
     return SequenceRun(op.first, op.size, queue_id, offset, positions[0], pack_positions(positions[1:]))
 
 
 def _covered(count: int, runs: Sequence[ops.ProducerRun], own: Sequence[tuple[int, int]]) -> bytearray | None:
-    """One byte per record: 1 where it has a producer sequence or is the broker's own. None: all records are covered."""
+    """Return a byte per record: 1 if it has a producer sequence or is the broker's own. None if all are 1."""
     marks = bytearray(count)
     for run in runs:
         marks[run.ordinal : run.ordinal + run.size] = b"\x01" * run.size
@@ -365,7 +368,7 @@ def _covered(count: int, runs: Sequence[ops.ProducerRun], own: Sequence[tuple[in
 def uncovered(
     heads: Sequence[RecordHead], runs: Sequence[ops.ProducerRun], own: Sequence[tuple[int, int]]
 ) -> Sequence[RecordHead]:
-    """The records that belong into the id window."""
+    """Return the records that belong in the id window."""
     if not runs and not own:
         return heads
     marks = _covered(len(heads), runs, own)

@@ -3,8 +3,8 @@
 A row is keyed by the group's id and the topic's name, so it can exist before its topic does. It is deleted with the
 topic, and with the group's offsets.
 
-Releases without subscriptions store these rows unread. A group that has offsets in a topic and no row therefore has
-an implied subscription, `Subscription()`; that is also how the stores of those releases are migrated.
+Releases without subscriptions store these rows but ignore them. A group that has offsets in a topic and no row
+therefore has an implied subscription, `Subscription()`. This is also how the stores of those releases are migrated.
 """
 
 from __future__ import annotations
@@ -21,28 +21,28 @@ from trimq.wire.body.subscriptions import ConsumeMode, StartPolicy
 __all__ = ["SUBSCRIPTION", "Subscription", "SubscriptionTable"]
 
 SUBSCRIPTION: Final = "subscription"
-"""The kind of its rows."""
+"""The kind of the subscription rows in the progress table."""
 
 
 class Subscription(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A consumer group's interest in one topic or pattern."""
+    """A consumer group's subscription to one topic or pattern."""
 
     since_ms: int = 0
-    """When it was created, in log time."""
+    """The log time of its creation."""
     start: StartPolicy = "first"
     ends: tuple[int, ...] = ()
-    """The end of each queue at that time, by number. A queue that is missing was empty, or was added later."""
+    """The end of each queue at that time, by number. A missing queue was empty, or was added later."""
     mode: ConsumeMode = "pull"
     expression: str = ""
     expression_type: str = "TAG"
 
     def start_of(self, queue: int) -> int | None:
-        """The offset at which it starts in a queue; None if that is for the client to choose."""
+        """Return the start offset in a queue, or None if the client chooses it."""
         end = self.ends[queue] if 0 <= queue < len(self.ends) else 0
         return None if end and self.start == "client" else end
 
     def op(self, gid: int, topic: str) -> ProgressPut:
-        """The operation that stores it."""
+        """Return the op that stores this subscription."""
         return ProgressPut(SUBSCRIPTION, _key(gid, topic), msgspec.msgpack.encode(self))
 
 
@@ -52,28 +52,28 @@ class SubscriptionTable:
     __slots__ = ("_rows", "_topics")
 
     def __init__(self, rows: MutableMapping[tuple[str, int | str], Scalar], *, indexed: bool) -> None:
-        """The leader's overlay is not `indexed`, and cannot list a group's topics."""
+        """The leader's overlay is not `indexed`, so it cannot list a group's topics."""
         self._rows = rows
         self._topics: dict[int, set[str]] | None = {} if indexed else None
 
     def get(self, gid: int, topic: str) -> Subscription | None:
-        """The stored record, without implied subscriptions."""
+        """Return the stored record, or None. Implied subscriptions are not returned."""
         row = self._rows.get((SUBSCRIPTION, _key(gid, topic)))
         return _decode(row) if isinstance(row, bytes) else None
 
     def topics(self, gid: int) -> Collection[str]:
-        """The topics and patterns for which a group has a record, in no order."""
+        """Return the topics and patterns for which a group has a record, unordered."""
         assert self._topics is not None, "only the applied table is indexed"
         return self._topics.get(gid, ())
 
     def index(self, kind: str, key: int | str) -> None:
-        """Note a row that was stored in the progress table."""
+        """Index a row that was stored in the progress table."""
         if kind == SUBSCRIPTION and self._topics is not None:
             gid, _, topic = str(key).partition(" ")
             self._topics.setdefault(int(gid), set()).add(topic)
 
     def reindex(self) -> None:
-        """Call this after the progress table was restored from a snapshot."""
+        """Rebuild the index. Call this after the progress table was restored from a snapshot."""
         self._topics = {}
         for kind, key in self._rows:
             self.index(kind, key)
@@ -85,7 +85,7 @@ class SubscriptionTable:
                 self._topics[gid].discard(topic)
 
     def drop_group(self, gid: int) -> None:
-        """Delete a group's subscriptions. The overlay can keep them, since the id is never used again."""
+        """Delete a group's subscriptions. The overlay can keep them, since the id is never reused."""
         for topic in self._topics.pop(gid, ()) if self._topics is not None else ():
             del self._rows[SUBSCRIPTION, _key(gid, topic)]
 

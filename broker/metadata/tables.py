@@ -1,7 +1,7 @@
 """All tables that ops change, and the one function that applies an op to them.
 
-The applied state and the leader's view hold the same set of tables, the view over overlays; both change by `apply`.
-Producer sequences and message ids are not here: they depend on the records of the entry as well.
+The applied state and the leader's view have the same set of tables, the view with overlays, and `apply` changes both.
+Producer sequences and message ids are kept elsewhere, because they also depend on the entry's records.
 """
 
 from __future__ import annotations
@@ -81,9 +81,9 @@ class Tables:
     transactions: Transactions
 
     def apply(self, op: Op, log_time: int, position: int = 0) -> None:
-        """Apply an op of the entry at `position`. Never refuses: whether it may be written was decided before."""
+        """Apply an op of the entry at `position`. Ops are validated before they are written, so none is rejected."""
         match op:
-            case Half() | HalfEnd() | HalfChecked():  # first: there are two for every transaction
+            case Half() | HalfEnd() | HalfChecked():  # matched first, because every transaction has two
                 self.transactions.apply(op, log_time)
             case OffsetsPut(offsets=rows):
                 for gid, tid, queue, offset in rows:
@@ -134,9 +134,9 @@ class Tables:
             case AccountPut() | AccountDel() | Audited():
                 self.accounts.apply(op, log_time)
             case ProducersPut() | OwnRecords():
-                pass  # with the records of the entry
+                pass  # applied with the entry's records
             case Trim() | Compacted():
-                pass  # the queue index has the bounds (`GroupState.on_trimmed`)
+                pass  # the queue index holds the bounds (`GroupState.on_trimmed`)
 
 
 class Applied(Tables):
@@ -163,7 +163,7 @@ class Applied(Tables):
 
 
 class Overlaid(Tables):
-    """The tables as they will be: `base` plus what entries above it change (the stamp says which entry)."""
+    """`base` plus the changes of later entries. The stamp identifies the entry of each change."""
 
     __slots__ = ("_base", "_overlays", "topic_names")
 
@@ -199,19 +199,19 @@ class Overlaid(Tables):
         cancelled = OverlayDict(base.timers.cancelled, stamp)
         self.timers = Timers(wheel, cancelled)
         accounts = OverlayDict(base.accounts.by_name, stamp)
-        self.accounts = Accounts(accounts)  # with a trail that nobody reads
-        self._overlays: list[OverlayDict[Any, Any]] = [  # Any: each has keys and values of its own
+        self.accounts = Accounts(accounts)  # its audit trail is unused
+        self._overlays: list[OverlayDict[Any, Any]] = [  # Any: the key and value types differ
             names, ids, group_names, group_ids, retired, members, owners, values, settings, halves, ended,
             wheel, cancelled, accounts, deleted,
         ]  # fmt: skip
 
     def catch_up(self) -> None:
-        """The base holds entries that were never laid over it: take over what is not looked up but counted."""
+        """Refresh the id counters after the base applied entries that never passed through the overlay."""
         self.topics.highest = max(self.topics.highest, self._base.topics.highest)
         self.groups.highest = max(self.groups.highest, self._base.groups.highest)
 
     def forget(self, applied: int) -> None:
-        """The base holds every entry up to `applied` now."""
+        """Drop the changes of entries up to `applied`, which are now in the base."""
         for overlay in self._overlays:
             if overlay.log:
                 overlay.forget(applied)

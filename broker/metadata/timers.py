@@ -1,10 +1,11 @@
-"""The timer in the log: how far its queues are delivered, which messages were cancelled. A function of ops 24 and 25.
+"""The timer's state: the delivery progress of its queues, and cancelled messages. Derived from ops 24 and 25.
 
-A timed message is a record of the timer topic; its place there is its name here. Op 24 comes in the entry of the
-messages that it says are delivered (or moved on), so nothing is delivered twice or skipped, whoever leads next.
+A timed message is a record of the timer topic, and is identified by its queue and offset there. Op 24 is in the same
+entry as the messages that it marks as delivered (or moved on), so nothing is delivered twice or skipped after a
+failover.
 
-Memory: one small tuple per queue of the timer topic, whatever number of messages waits there; for a cancelled message
-its place, until the timer comes by (`CANCELLED_MAX` at most: recalls are refused beyond).
+Memory use is one small tuple per queue of the timer topic, however many messages are waiting. A cancelled message's
+queue and offset are kept until the timer reaches it. Beyond `CANCELLED_MAX` of those, recalls are rejected.
 """
 
 from __future__ import annotations
@@ -24,20 +25,20 @@ CANCELLED_MAX: Final = 1_000_000
 
 
 class TimerDone(Encodable, frozen=True):
-    """One queue of the timer topic is done with everything below `start`, and above it with what was due up to here."""
+    """Record the progress of one timer queue: everything below `start` is done, and above it everything due so far."""
 
     code: ClassVar[int] = 24
     queue: QueueNumber
     start: Natural
     due_ms: Natural
-    """Of the messages from `start` on, those at or below (due, offset) are done."""
+    """From `start` on, the messages that sort at or below (`due_ms`, `offset`) are done."""
     offset: Natural
     skipped: tuple[Natural, ...] = ()
-    """Offsets among them that had been cancelled: nothing more needs to be known of these."""
+    """The offsets among them that were cancelled. Their cancellations can now be dropped."""
 
 
 class TimerCancel(Encodable, frozen=True):
-    """Cancels a timed message: it is not delivered."""
+    """Cancel a timed message, so that it is not delivered."""
 
     code: ClassVar[int] = 25
     queue: QueueNumber
@@ -45,7 +46,7 @@ class TimerCancel(Encodable, frozen=True):
 
 
 class QueueDone(NamedTuple):
-    """What of one queue is done: all below `start`; above it, what sorts at or below (due, offset)."""
+    """The progress of one queue. Everything below `start` is done, as is what sorts at or below (due, offset)."""
 
     start: int
     due_ms: int
@@ -56,7 +57,7 @@ NOTHING_DONE: Final = QueueDone(0, 0, 0)
 
 
 class Timers:
-    """Queue → how far it is; (queue, offset) of what was cancelled. The leader's view passes overlays in."""
+    """The progress of each queue, and (queue, offset) of cancelled messages. The leader's view passes in overlays."""
 
     __slots__ = ("cancelled", "queues")
 
@@ -69,7 +70,6 @@ class Timers:
         self.cancelled: MutableMapping[tuple[int, int], bool] = {} if cancelled is None else cancelled
 
     def apply(self, op: TimerDone | TimerCancel) -> None:
-        """Change the tables as `op` says."""
         if isinstance(op, TimerCancel):
             self.cancelled[op.queue, op.offset] = True
             return
@@ -82,7 +82,7 @@ class Timers:
         return self.queues.get(queue, NOTHING_DONE)
 
     def waits(self, queue: int, due_ms: int, offset: int) -> bool:
-        """Will this message still be delivered?"""
+        """Return whether this message is still to be delivered."""
         done = self.done(queue)
         if offset < done.start or (due_ms, offset) <= (done.due_ms, done.offset):
             return False

@@ -1,4 +1,4 @@
-"""The topics of other replica groups that are not plain, stored as rows of op 11 and keyed by topic name."""
+"""The kinds of non-plain topics in other replica groups, stored as rows of op 11 and keyed by topic name."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ _ROW: Final = "topic kind"
 
 
 def kind_of(topic: Topic) -> str:
-    """The `topic_kind` of a topic of this replica group."""
+    """Return the `topic_kind` of a topic of this replica group."""
     attributes = {key: value for key, value in topic.attributes.items() if topic.compacted or key != CLEANUP_POLICY}
     return topic_kind(attributes, logical=isinstance(topic, LogicalTopic))
 
 
 def kinds_elsewhere(tables: Tables, topic: str) -> dict[str, str]:
-    """Replica group → the kind that it gives the topic, such as "compacted"."""
+    """Return replica group → the topic's kind there, such as "compacted"."""
     return _decode(tables.progress.get(_ROW, topic))
 
 
 def all_kinds_elsewhere(tables: Tables) -> dict[str, dict[str, str]]:
-    """The same by topic."""
+    """Return `kinds_elsewhere` for all topics, keyed by topic name."""
     return {str(topic): _decode(row) for topic, row in tables.progress.of_kind(_ROW).items() if row}
 
 
 def kinds_op(tables: Tables, topic: str, kinds: Mapping[str, str]) -> Op:
-    """The op that stores them. Below the feature level that can delete a row, an empty one is left."""
+    """Return the op that stores a topic's kinds. If the feature level cannot delete rows, an empty row remains."""
     if kinds:
         return ProgressPut(_ROW, topic, msgspec.msgpack.encode(kinds, order="sorted"))
     return ProgressDel(_ROW, topic) if tables.settings.feature_level >= LEVEL_4 else ProgressPut(_ROW, topic, b"")

@@ -1,13 +1,13 @@
-"""The topics of one replica group: a function of ops 1, 2, 45 and 50.
+"""The topics of one replica group, derived from ops 1, 2, 45 and 50.
 
-A `Topic` is a frozen value, built once per change, that answers what requests need to know about a topic. Names are
-looked up as the bytes that records and requests carry, so the hot path decodes nothing. A topic id is never reused: a
-recreated topic gets a new id, and with it new queues that start at offset 0.
+A `Topic` is a frozen value, built once per change, with everything that requests need to know about a topic. Names are
+looked up as the bytes that records and requests contain, so the hot path decodes nothing. A topic id is never reused: a
+recreated topic gets a new id, and new queues that start at offset 0.
 
-Records name their topic, so a record alone does not say whether it belongs to the topic that has this name today. The
-table remembers the log position at which each name was last deleted: whatever was stored before belongs to a deleted
-topic. Only a leader's decisions depend on these positions, never the other tables, so a replica whose snapshot comes
-from a version without them still agrees with the others.
+Records contain only their topic's name, so a record alone does not show whether it belongs to the current topic of that
+name. The table stores the log position at which each name was last deleted, and any record before that belongs to a
+deleted topic. Only a leader's decisions depend on these positions, never the other tables. So a replica whose snapshot
+comes from a version without them still agrees with the others.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ MESSAGE_TYPE = "message.type"
 """The attribute that declares which kind of message a topic is for."""
 
 RECENT_MAX = 1_024
-"""Changes whose topics are remembered by name."""
+"""The number of recent changes for which the topic's name is kept."""
 DELETED_MAX = 16_384
-"""Deleted names without a successor that are remembered; the oldest are forgotten first."""
+"""The limit on remembered names that were deleted and not recreated. The oldest are dropped first."""
 
 _WRITE = 2
 _RETRY = names.RETRY_PREFIX.encode()
@@ -48,7 +48,7 @@ class Topic:
     """A topic whose queues all belong to this replica group. Built by `topic_of`."""
 
     op: TopicPut
-    """The op that stores it. To change the topic, write a modified copy."""
+    """The op that stores this topic. To change the topic, write a modified copy."""
     tid: int
     name: str
     read_queues: int
@@ -58,78 +58,83 @@ class Topic:
     sys_flag: int
     order: bool
     attributes: Mapping[str, str]
-    """Those in effect: early versions stored the policy of compaction without applying it."""
+    """The attributes in effect. Early versions stored the compaction policy without applying it."""
     message_type: str
     """The value of `MESSAGE_TYPE`, or ""."""
     compacted: bool
     prioritised: bool
     """Each queue holds one priority, the last queue the highest."""
     lite: bool
-    """It is the parent of lite topics (`broker.queues.lite`)."""
+    """Whether it is the parent of lite topics (`broker.queues.lite`)."""
     lite_expiration_ms: int
-    """The time without a message after which one of those expires; 0: never."""
+    """The idle time after which a lite topic expires. 0 means never."""
     limits: RetentionLimits
     read_count: int
     """The number of readable queues, as clients number them."""
     write_count: int
-    """The same for writing."""
+    """The number of writable queues, as clients number them."""
     writable_queues: Sequence[int]
-    """The numbers of the queues that take new messages in this replica group."""
+    """The numbers of the queues that accept new messages in this replica group."""
     holds_copies: bool
-    """Its messages are retries of other topics, or wait for them, and end with those (`Topics.is_orphan`)."""
+    """Whether it holds retries or pending messages of other topics, which are deleted with those (`Topics.is_orphan`).
+    """
     plain_sends: bool
-    """No step of the produce pipeline depends on this topic, so the compiled path may take its sends."""
+    """Whether no step of the produce pipeline depends on this topic, so that the compiled path may handle its sends."""
     renumbers: ClassVar[bool] = False
-    """Clients' queue numbers and offsets differ from the stored ones. If not, a send skips `physical` and `located`."""
+    """Whether clients' queue numbers and offsets differ from the stored ones. If not, sends skip `physical`, `located`.
+    """
 
     @property
     def queue_count(self) -> int:
-        """Clients number the queues from 0 to this, exclusive."""
+        """The number of queues that clients see."""
         return max(self.read_count, self.write_count)
 
     @property
     def in_time_order(self) -> bool:
-        """Whether store times rise with the position in the log. Compaction moves older messages forward."""
+        """Whether store times increase with log position. Compaction rewrites older messages at later positions."""
         return not self.compacted
 
     def any_queue(self, number: int) -> int:
-        """The queue that any number stands for, for a message without a key or a priority."""
+        """Map an arbitrary number to a queue, for a message without a key or a priority."""
         return 0 if self.prioritised else number % max(1, self.write_count)
 
     def priority_percent(self, group: GroupInfo) -> int:
-        """How many of a consumer group's 100 pops take the highest priority first."""
+        """Return the percentage of a consumer group's pops that take the highest priority first."""
         return int(group.settings.get(PRIORITY_FACTOR, 100)) if self.prioritised else 0
 
     def queue_uid(self, lineage: int, number: int) -> int:
-        """The identity of a queue for clients: it differs in a recreated topic, and in a log of another lineage."""
+        """Return a queue's identity for clients. It differs in a recreated topic, and in a log of another lineage."""
         return lineage << 31 | self.tid
 
     def physical(self, number: int) -> int | None:
-        """The physical queue that takes the messages of a queue. None: another replica group owns the queue."""
+        """Return the physical queue that stores a queue's new messages, or None if another replica group owns it."""
         return number
 
     def locate(self, physical: int, offset: int) -> tuple[int, int]:
-        """The queue number and offset by which clients know a stored message. Offset -1: unknown."""
+        """Return the queue number and offset that clients see for a stored message. The offset is -1 if unknown."""
         return physical, offset
 
     def located(self, places: Sequence[tuple[int, int, int]]) -> Sequence[tuple[int, int, int]]:
-        """`locate` for rows of physical queue, offset and log position."""
+        """Apply `locate` to rows of (physical queue, offset, log position)."""
         return places
 
     def end(self, number: int, next_offset: Callable[[int], int]) -> int | None:
-        """The end of a queue, given that of each physical queue by key. None: another replica group owns the queue."""
+        """Return a queue's end offset, or None if another replica group owns it.
+
+        `next_offset` returns the end of a physical queue by key.
+        """
         return next_offset(key_of(self.tid, number))
 
     def ends(self, next_offset: Callable[[int], int]) -> Iterator[tuple[int, int]]:
-        """Key and end of each queue that is here, and of each that has left, as it was then."""
+        """Yield the key and end of each queue. For a queue that has moved away, this is its end at the time."""
         return ((key, next_offset(key)) for key in self.keys())
 
     def stored_offsets(self, offsets: dict[int, int], next_offset: Callable[[int], int]) -> dict[int, int]:
-        """A consumer group's offsets, by key, as offsets in this replica group's physical queues."""
+        """Translate a consumer group's offsets, by key, to offsets in this replica group's physical queues."""
         return offsets
 
     def keys(self) -> range:
-        """The keys of all physical queues in this replica group."""
+        """Return the keys of all physical queues in this replica group."""
         first = key_of(self.tid, 0)
         return range(first, first + max(self.read_queues, self.write_queues))
 
@@ -178,17 +183,17 @@ class LogicalTopic(Topic):
         return found
 
     def changed(self, mapping: QueueMapping, physical: int = 0) -> LogicalTopicPut:
-        """The op that gives it another mapping, and at least so many physical queues."""
+        """Return the op that sets a new mapping, with at least `physical` physical queues."""
         physical = max(physical, self.write_queues)
         return replace(self.op, read_queues=physical, write_queues=physical, mapping=mapping)
 
     def open_key(self, queue: int) -> int:
-        """The key of the physical queue that takes the messages of a logical queue that this group owns."""
+        """Return the key of the open physical queue of a logical queue that this replica group owns."""
         return key_of(self.tid, self.mapping.owned[queue][-1].queue)
 
 
 def topic_of(op: TopicPut) -> Topic:
-    """The topic that an op describes. Never raises: the op may come from the log of any earlier version."""
+    """Return the topic that an op describes. Never raises, because any earlier version may have written the op."""
     message_type = op.attributes.get(MESSAGE_TYPE, "")
     compacted = isinstance(op, CompactedTopicPut)
     attributes, minutes = op.attributes, op.attributes.get(EXPIRATION, "")
@@ -236,7 +241,7 @@ def topic_of(op: TopicPut) -> Topic:
 
 
 def op_for(known: Topic | None, settings: TopicPut) -> TopicPut:
-    """The op that stores these settings for a new or a known topic: its code depends on the topic's kind."""
+    """Return the op that stores these settings for a new or existing topic. Its code depends on the topic's kind."""
     values = [getattr(settings, each.name) for each in fields(TopicPut)]
     if isinstance(known, LogicalTopic):
         return LogicalTopicPut(*values, mapping=known.mapping)
@@ -258,31 +263,31 @@ class Topics:
         self.by_name: MutableMapping[bytes, Topic] = {} if by_name is None else by_name
         self.by_id: MutableMapping[int, Topic] = {} if by_id is None else by_id
         self.highest = highest
-        """The highest topic id ever given; the next one is one more."""
+        """The highest topic id ever assigned."""
         self.deleted: MutableMapping[bytes, int] = {} if deleted is None else deleted
         """Name → position of the entry that last deleted a topic of that name, oldest first."""
         self.logical: dict[str, LogicalTopic] = {}
-        """Those with logical queues; complete in the applied state only."""
+        """The topics with logical queues. Complete only in the applied state."""
         self.changes = 0
-        """Counts what was done to topics in this process."""
+        """The number of topic changes in this process."""
         self._recent: deque[str] = deque(maxlen=RECENT_MAX)
 
     def get(self, name: bytes) -> Topic | None:
         return self.by_name.get(name)
 
     def names(self) -> Iterable[bytes]:
-        """Names as the wire carries them, in the order of creation."""
+        """Return the names as bytes, in order of creation."""
         return self.by_name.keys()
 
     def all(self) -> Iterable[Topic]:
         return self.by_id.values()
 
     def deleted_after(self, name: bytes, position: int) -> bool:
-        """Whether a topic of this name was deleted after the record at `position` was stored."""
+        """Return whether a topic of this name was deleted after the record at `position` was stored."""
         return position < self.deleted.get(name, 0)
 
     def is_orphan(self, record: Record | RecordHead) -> bool:
-        """Whether a record belongs to a deleted topic: as its message, as one that waits for it, or as a retry."""
+        """Return whether a record is a message, a pending message or a retry of a deleted topic."""
         name = record.topic
         if names.is_reserved(name.decode()):
             name = properties.get(record.properties, b"REAL_TOPIC") or name
@@ -290,7 +295,7 @@ class Topics:
         return self.deleted_after(name, record.position) or bool(origin and self.deleted_after(origin, record.position))
 
     def changed_since(self, changes: int) -> set[str] | None:
-        """The topics that changed since `changes` had that value; None when that is not known (any more)."""
+        """Return the topics that changed since the counter had the value `changes`, or None if that is unknown."""
         missed = self.changes - changes
         return {self._recent[-1 - each] for each in range(missed)} if missed <= len(self._recent) else None
 
@@ -302,8 +307,8 @@ class Topics:
         info = topic_of(op)
         known = self.by_id.get(info.tid)
         if known is not None and known.name != info.name:
-            # A topic id means one name for ever: the records of the log rely on it.
-            raise ValueError(f"topic id {info.tid} is {known.name!r}, cannot become {info.name!r}")
+            # A topic id never changes its name. The records in the log depend on that.
+            raise ValueError(f"topic id {info.tid} belongs to {known.name!r} and cannot be assigned to {info.name!r}")
         self.by_name[info.name.encode()] = info
         self.by_id[info.tid] = info
         if isinstance(info, LogicalTopic):
@@ -312,7 +317,7 @@ class Topics:
         self._changed(info.name)
 
     def delete(self, tid: int, position: int = 0) -> Topic | None:
-        """Forget a topic, by the entry at `position`. None when there is none: deleting twice is harmless."""
+        """Delete a topic by the entry at `position`. Return it, or None if it does not exist, which is harmless."""
         info = self.by_id.get(tid)
         if info is None:
             return None
@@ -326,12 +331,12 @@ class Topics:
         return info
 
     def forget_old_deletions(self) -> None:
-        """Keep `deleted` bounded. For the applied state."""
+        """Keep `deleted` bounded. Only for the applied state."""
         while len(self.deleted) > DELETED_MAX + len(self.by_name):
             del self.deleted[next(name for name in self.deleted if name not in self.by_name)]
 
     def flat(self) -> dict[str, Any]:
-        """A copy that does not change any more, for the snapshot."""
+        """Return an independent copy for a snapshot."""
         ops = [topic.op for topic in self.by_id.values()]
         return {"highest": self.highest, "topics": ops, "deleted": list(self.deleted.items())}
 

@@ -1,13 +1,14 @@
-"""Transactions in the log: half messages that are undecided, and those that ended lately. A function of ops 16 to 18.
+"""Transaction state: the undecided half messages and the recently decided ones. Derived from ops 16 to 18.
 
-A half message is a record of the half topic; what the log says *about* it are these ops. Op 16 comes in the entry of
-the half itself, op 17 in the entry of the visible message (commit), of the given-up copy, or alone (rollback). So a
-transaction is decided exactly when one entry is committed, and no entry decides half of it. Halves are named by their
-offset in the half queue, which is what clients name them by, too.
+A half message is a record of the half topic, and these ops record its state. Op 16 is in the same entry as the half
+message. Op 17 is in the entry of the visible message (commit), in the entry of the abandoned copy, or alone (rollback).
+So a transaction is decided atomically, by the commit of a single entry. Half messages are identified by their offset in
+the half queue, which is also how clients refer to them.
 
-`open` holds what is undecided, oldest first. `ended` remembers the newest decisions, so that an END_TRANSACTION that is
-repeated after a lost answer or a failover gets the first one's answer, and a contradicting one is told so. Memory:
-about 200 bytes for each open half message (`OPEN_MAX` at most: senders are refused beyond), and `ENDED_MAX` decisions.
+`open` holds the undecided ones, oldest first. `ended` holds the latest decisions, so that an END_TRANSACTION that is
+retried after a lost response or a failover gets the original response, and a contradictory one gets an error. Memory
+use is about 200 bytes for each open half message, plus `ENDED_MAX` decisions. Beyond `OPEN_MAX` open half messages,
+sends are rejected.
 """
 
 from __future__ import annotations
@@ -36,27 +37,27 @@ ENDED_MAX: Final = 65_536
 
 
 class End(IntEnum):
-    """How a half message ended. The first two are RocketMQ's transaction bits."""
+    """The outcome of a transaction. The first two values are RocketMQ's transaction bits."""
 
     COMMIT = 8
     ROLLBACK = 12
     GIVEN_UP = 0
-    """Nobody could say: it lies in TRANS_CHECK_MAX_TIME_TOPIC."""
+    """No producer reported an outcome, so the message is in TRANS_CHECK_MAX_TIME_TOPIC."""
 
 
 class Half(Encodable, frozen=True):
-    """A half message begins to wait for its end."""
+    """Open a transaction for a half message."""
 
     code: ClassVar[int] = 16
     offset: Natural
-    """In the half queue."""
+    """The offset in the half queue."""
     position: Natural
     immunity_ms: Natural
-    """Nobody asks for its state before this age; 0: the broker's `transactionTimeOut`."""
+    """The age before which its state is not checked. 0 means the broker's `transactionTimeOut`."""
 
 
 class HalfEnd(Encodable, frozen=True):
-    """A half message is decided. The last three say where the message that came of it lies (-1: none did)."""
+    """Decide a transaction. The last three fields locate the resulting message, with -1 if there is none."""
 
     code: ClassVar[int] = 17
     offset: Natural
@@ -67,14 +68,14 @@ class HalfEnd(Encodable, frozen=True):
 
 
 class HalfChecked(Encodable, frozen=True):
-    """Producers are asked about these half messages now; each has been asked once more."""
+    """Record one more state check with the producers of these half messages."""
 
     code: ClassVar[int] = 18
     offsets: Sequence[Natural]
 
 
 class OpenHalf(Struct, frozen=True, gc=False):
-    """An undecided half message. Untracked, so that a million of them do not lengthen a garbage collection."""
+    """An undecided half message. Not tracked by the GC, so that a million of them do not slow a collection."""
 
     position: int
     begun_ms: int
@@ -86,7 +87,7 @@ class OpenHalf(Struct, frozen=True, gc=False):
 
 
 class Ended(Struct, frozen=True, gc=False):
-    """A decided one, and where the message lies that came of it (offset -1: none)."""
+    """A decided transaction, and the location of the resulting message (offset -1 if there is none)."""
 
     end: End
     queue: int
@@ -95,7 +96,7 @@ class Ended(Struct, frozen=True, gc=False):
 
 
 class Transactions:
-    """Half queue offset → what is known. The leader's view passes overlays in; only the applied table forgets."""
+    """Half queue offset → state. The leader's view passes in overlays. Only the applied table evicts decisions."""
 
     __slots__ = ("_forgets", "ended", "open")
 
@@ -105,10 +106,9 @@ class Transactions:
         self._forgets = ended is None
         self.open: MutableMapping[int, OpenHalf] = {} if open is None else open
         self.ended: MutableMapping[int, Ended] = OrderedDict() if ended is None else ended
-        """Not a dict, whose first key takes longer to find with every key that is removed before it."""
+        """An `OrderedDict`, because finding a dict's first key gets slower with every key removed before it."""
 
     def apply(self, op: Half | HalfEnd | HalfChecked, log_time: int) -> None:
-        """Change the table as `op` says."""
         match op:
             case Half():
                 self.open[op.offset] = OpenHalf(op.position, log_time, op.immunity_ms)
@@ -125,14 +125,14 @@ class Transactions:
                         self.open[offset] = replace(half, checks=half.checks + 1, checked_ms=log_time)
 
     def opened_after(self, offset: int) -> list[int]:
-        """The offsets above this one that are undecided, ascending. For the applied table."""
+        """Return the undecided offsets above `offset`, ascending. Only for the applied table."""
         if offset < 0:
             return list(self.open)
         newest_first = reversed(cast("dict[int, OpenHalf]", self.open))
         return list(takewhile(offset.__lt__, newest_first))[::-1]
 
     def oldest_position(self) -> int | None:
-        """Where the oldest undecided half message lies: the log must be kept from there on."""
+        """Return the position of the oldest undecided half message. The log must be retained from there."""
         half = next(iter(self.open.values()), None)
         return None if half is None else half.position
 
