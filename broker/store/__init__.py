@@ -1,4 +1,4 @@
-"""The store of one replica: the CommitLog and everything that is a function of it.
+"""The store of one replica: the CommitLog and everything that is derived from it.
 
-It knows no replication and no network. `message_store.open_message_store` is the front door.
+It has no knowledge of replication or the network. The entry point is `message_store.open_message_store`.
 """

@@ -1,27 +1,29 @@
-"""The CommitLog: one log per replica group, the only truth; everything else is a function of it.
+"""The CommitLog: one log per replica group, and the only source of truth. Everything else is derived from it.
 
-Files: segments `commitlog/<base position>` and side files `side/<base position>` (`segment.py`), `marks` (`marks.py`).
-This module writes and truncates; `log_reader.py` reads, and `log_repair.py` has the file operations of repairs.
+Its files are the segments `commitlog/<base position>`, the side files `side/<base position>` (`segment.py`) and `marks`
+(`marks.py`). This module writes and truncates, `log_reader.py` reads, and `log_repair.py` has the file operations of
+repairs.
 
-**Order of writes, and what a power cut leaves at each point**
+**Write order, and the state after a power loss at each point**
 
-- *append*: the clean mark is withdrawn durably before the first write of a run; then one write and one sync per group
-  of whole entries, at most 8 MiB. Cut before the sync: the sectors arrive in any order, and recovery cuts what is torn
-  (nobody was told). An entry in the next segment is written after everything in the one before is synced, together with
-  the new segment's header block.
-  Entries that are acknowledged unsynced lie at most 8 MiB ahead of the last sync.
-- *truncate*: side file of the segment that is reopened goes, later segments go (newest first, the directory synced
-  each time), the file is cut and synced, only then it is grown again and written to. Cut anywhere before the end: the
-  old tail may be back in part, but always as a prefix of what it was; the truncation was not yet reported.
-- *form*: the first segment is made under another name and renamed. Without entry 1 it is unformed again.
-- *retention*: oldest segment first; what is left is always one run.
-- After any failed write or sync the log is **impaired** for good: `durable` stands still, every call that writes
-  raises; the store is opened anew, which writes the tail above the marks' floor once more before believing it.
+- *append*: the clean mark is durably cleared before the first write after opening. Then each group of whole entries, at
+  most 8 MiB, takes one write and one sync. After a power loss before the sync, the sectors may have reached the disk in
+  any order, and recovery truncates the torn part, which was never acknowledged. An entry in the next segment is
+  written, together with that segment's header block, only after everything in the previous segment is synced. Entries
+  that are acknowledged without a sync are at most 8 MiB past the last sync.
+- *truncate*: the side file of the reopened segment is deleted, and so are the later segments (newest first, with a
+  directory sync after each). Then the file is truncated and synced. Only after that is it grown and written again.
+  After a power loss at any point before the end, part of the old tail may reappear, but always as a prefix of what it
+  was, and the truncation had not been reported yet.
+- *form*: the first segment is created under a temporary name and renamed. Without entry 1, the log is unformed again.
+- *retention*: the oldest segment is deleted first, so the remaining segments are always contiguous.
+- After any failed write or sync, the log is permanently **impaired**: `durable` stops advancing, and every call that
+  writes raises. The store must be reopened, which rewrites the tail above the marks' floor before trusting it.
 
-**Damage** (a checksum that does not hold, a record of another place) raises `EntryDamaged`, sets `fault`, and nothing
-is cut: `repair` puts verified entries from a peer in its place.
+**Damage** (a checksum mismatch, or a record that belongs at another position) raises `EntryDamaged` and sets `fault`.
+Nothing is truncated: `repair` overwrites the damage with verified entries from a peer.
 
-One task appends and truncates; any number of tasks read.
+One task appends and truncates. Any number of tasks may read.
 """
 
 from __future__ import annotations
@@ -62,24 +64,24 @@ log = logging.getLogger(__name__)
 RECENT_BYTES: Final = 32 * 1024 * 1024
 COLD_BYTES: Final = 16 * 1024 * 1024
 FIRST_STRIP_BYTES: Final = 1024 * 1024
-"""Grown before a new or cut segment is used again; the rest follows off the hot path."""
+"""Zero-filled before a new or truncated segment is used. The rest is filled in the background."""
 
 
 class CommitLog(CommitLogReader):
-    """One replica's log. Made by `open_commit_log`."""
+    """One replica's log. Create it with `open_commit_log`."""
 
     def __init__(self, fs: FileSystem, marks: Marks, *, recent_bytes: int, cold_bytes: int, strip_bytes: int) -> None:
         super().__init__(fs, recent_bytes=recent_bytes, cold_bytes=cold_bytes, strip_bytes=strip_bytes)
         self.marks = marks
         self.result = LogCondition.UNFORMED
-        """What recovery found when the log was opened."""
+        """The condition that recovery found when the log was opened."""
         self.detail = ""
         self.hint = 0
-        """Largest commit hint or mark found by recovery: entries up to here are committed."""
+        """The highest commit hint or mark that recovery found. Entries up to this index are committed."""
         self.machine_stayed_up = False
-        """Since the log was written to before it was opened; False: not known."""
+        """Whether the machine is known not to have rebooted between the log's last write and its opening."""
         self.tail_truncated = False
-        """When the log was read last, bytes at its end were cut off: torn, or suspect."""
+        """Whether the last recovery truncated torn or suspect bytes at the end of the log."""
         self._busy = False
         self._withdrawn = False
         self._lineage_marked = False
@@ -88,17 +90,19 @@ class CommitLog(CommitLogReader):
     # -- writing ------------------------------------------------------------------------------------------------------
 
     async def form(self, lineage: int, segment_bytes: int) -> None:
-        """Give an unformed log its lineage (32-bit tag) and segment size; entry 1 is appended next.
+        """Give an unformed log its lineage (32-bit tag) and segment size. Entry 1 must be appended next.
 
-        Raises `LogUnusable` when the log is formed with something in it. Cancelled, the log is unformed.
+        Raises `LogUnusable` if the log is already formed and not empty. If the call is cancelled, the log is unformed.
         """
         if not SEGMENT_BYTES_MIN <= segment_bytes <= SEGMENT_BYTES_MAX:
-            raise ValueError(f"segment size {segment_bytes} is not in [{SEGMENT_BYTES_MIN}, {SEGMENT_BYTES_MAX}]")
+            raise ValueError(
+                f"segment size must be from {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX}, got {segment_bytes}"
+            )
         if not 0 < lineage < 1 << 32:
-            raise ValueError(f"lineage tag {lineage} is not a 32-bit number above 0")
+            raise ValueError(f"lineage tag must be a positive 32-bit number, got {lineage}")
         self._check_no_fault()
         if self.last != START or len(self._segments) > 1 or self.marks.values.lineage:
-            raise LogUnusable("the log is formed already")
+            raise LogUnusable("the log is already formed")
         self._begin_write()
         try:
             async with self._files.layout:
@@ -139,13 +143,16 @@ class CommitLog(CommitLogReader):
         self._note_segments()
 
     async def append(self, entries: Sequence[Entry], *, sync: bool = True) -> None:
-        """Write entries that continue the log; with `sync`, return when all of them are on the disk.
+        """Append entries to the log. With `sync`, return once all of them are durable.
 
-        `begin_append` is the same without a task, where nothing is in the way.
+        `begin_append` does the same without a task, if it need not wait for anything. Calls must not overlap. If the
+        call is cancelled, a prefix of the entries may have been written, and `last` shows which.
 
-        Raises `LogMismatch` (they do not chain; nothing written), `NoSpace` (what was written before the full segment
-        stays, `last` says how far; try again later), `LogUnusable`, and `OSError` after which the log is impaired.
-        Cancelled, a prefix of the entries may have been written: `last` says which. Not to be called concurrently.
+        Raises:
+            LogMismatch: the entries do not continue the chain. Nothing was written.
+            NoSpace: the disk is full. What was written before the full segment remains, up to `last`. Retry later.
+            LogUnusable: the log is impaired, damaged, unformed or closed.
+            OSError: a write or sync failed. The log is now impaired.
         """
         self._check_usable()
         self._check_chain(entries)
@@ -176,20 +183,20 @@ class CommitLog(CommitLogReader):
             self._busy = False
 
     async def _write_group(self, group: Sequence[Entry], sync: bool) -> None:
-        """One write of entries that lie in one segment."""
+        """Write entries of one segment with a single write."""
         files = self._files
         segment = self._segments[-1]
         last = group[-1]
         if segment.full:
             header = SegmentHeader.after(self.last, lineage=self.lineage, segment_bytes=self.segment_bytes)
             if self.durable != self.last:
-                await self.sync()  # a sealed segment is a synced one: recovery relies on it
+                await self.sync()  # recovery relies on sealed segments being synced
             segment = await files.next_segment(header.base_position)
             segment.header = header
             self._segments.append(segment)
             self._note_segments()
         if last.end - self.durable.end > ENTRY_MAX_BYTES:
-            await self.sync()  # recovery takes a bad entry with good ones further behind it for damage
+            await self.sync()  # recovery treats a bad entry as damage if good ones follow at a greater distance
         parts = [entry.data for entry in group]
         at = HEADER_BLOCK_BYTES + segment.end
         if not segment.end:
@@ -205,10 +212,10 @@ class CommitLog(CommitLogReader):
     def begin_append(
         self, entries: Sequence[Entry], done: Callable[[OSError | None], None], *, sync: bool = True
     ) -> bool:
-        """Begin to write entries if nothing has to be waited for before that; else False: `append` does it.
+        """Start writing entries, unless that would require waiting first. If this returns False, use `append`.
 
-        `done` is called once, in a later pass: without an error it is as after `append`, with one the log is
-        impaired. Nothing else may be written before.
+        `done` is called once, in a later pass of the event loop. Without an error, the state is as after `append`. With
+        an error, the log is impaired. Nothing else may be written until then.
         """
         if self._busy or self._closed or self.fault is not None or not self._segments:
             return False
@@ -224,7 +231,7 @@ class CommitLog(CommitLogReader):
             or last.position // size != base // size
             or last.end - base > segment.grown
             or last.end - self.durable.end > ENTRY_MAX_BYTES
-            or not (sync or writer.idle)  # it need not wait for a sync that is under way
+            or not (sync or writer.idle)  # an unsynced write need not wait for a sync in progress
         ):
             return False
         try:
@@ -248,7 +255,7 @@ class CommitLog(CommitLogReader):
         return True
 
     def _wrote(self, segment: Segment, group: Sequence[Entry], *, sync: bool) -> None:
-        """Entries stand at the end of a segment: note where."""
+        """Record entries that were written at the end of a segment."""
         base, last = segment.base_position, group[-1]
         add_offset, add_crc, note, remember = (
             segment.offsets.append, segment.crcs.append, self.terms.note, self._recent.add,
@@ -278,11 +285,11 @@ class CommitLog(CommitLogReader):
                     f"lineage {lineage:08x})"
                 )
             if not fits(end, e.size, size):
-                raise LogMismatch(f"entry {e.index} of {e.size} bytes does not fit its segment at {end}")
+                raise LogMismatch(f"entry {e.index} of {e.size} bytes does not fit in its segment at position {end}")
             term, crc, end = e.term, e.crc, e.end
 
     async def sync(self) -> None:
-        """Make everything appended so far durable. For strategies that acknowledge before the flush."""
+        """Make everything appended so far durable. Used by strategies that acknowledge before the flush."""
         self._check_no_fault()
         target, generation = self.last, self.generation
         if self.durable == target:
@@ -294,21 +301,21 @@ class CommitLog(CommitLogReader):
             self._impair(error)
             raise
         if generation == self.generation and self.durable.index < target.index:
-            self.durable = target  # else it may have been cut off meanwhile
+            self.durable = target  # otherwise it may have been truncated meanwhile
 
     def _begin_write(self) -> None:
         if self._busy:
-            raise LogUnusable("two tasks write to the log at once")
+            raise LogUnusable("another task is already writing to the log")
         self._busy = True
 
     async def _withdraw_clean(self) -> None:
-        """Before the first write of a run."""
+        """Durably clear the clean mark, before the first write after opening."""
         if not self._withdrawn:
             await self.marks.put(clean=None)
             self._withdrawn = True
 
     async def mark_clean(self) -> None:
-        """Everything is on the disk and nothing will be written any more: say so durably. Last call before closing."""
+        """Sync the log and durably mark it as cleanly stopped. This must be the last call before closing."""
         self._check_no_fault()
         if self.formed:
             await self.sync()
@@ -316,15 +323,15 @@ class CommitLog(CommitLogReader):
             await self.marks.put(clean=self.last)
 
     async def quiet(self) -> None:
-        """Wait until growing, preparing and side files are done for now."""
+        """Wait until the background work (growing and preparing segments, writing side files) is done."""
         await self._files.quiet()
 
-    # -- cutting ------------------------------------------------------------------------------------------------------
+    # -- truncation ---------------------------------------------------------------------------------------------------
 
     async def truncate_after(self, index: int) -> None:
-        """Cut the log durably after entry `index`. Raises `LogUnusable` below the marks' floor, and `OSError`.
+        """Durably truncate the log after entry `index`. Raises `LogUnusable` below the marks' floor, and `OSError`.
 
-        Shielded: it waits for the disk only, and half a truncation has no meaning to anyone.
+        This is shielded from cancellation, because it waits only for the disk and a partial truncation is useless.
         """
         self._check_usable()
         if index >= self.last.index:
@@ -332,7 +339,8 @@ class CommitLog(CommitLogReader):
         target = self.entry_id(index)
         if target is None or index < self.marks.values.floor.index:
             raise LogUnusable(
-                f"cannot cut after {index}: the log keeps [{self.first_index}, ...] and what is committed"
+                f"cannot truncate after entry {index}: the log starts at entry {self.first_index}, and committed "
+                "entries are never truncated"
             )
         self._begin_write()
         try:
@@ -350,7 +358,7 @@ class CommitLog(CommitLogReader):
     async def _truncate_files(self, target: StoredEntryId) -> None:
         keep = max(bisect_right(self._bases, target.index) - 1, 0)
         segment = self._segments[keep]
-        # In memory first: from here on no reader may see or count what goes.
+        # Update memory first, so that from here on no reader can see or count the removed entries.
         self.generation += 1
         self.last = target
         if self.durable.index > target.index:
@@ -373,7 +381,10 @@ class CommitLog(CommitLogReader):
         await self._truncate_file(segment)
 
     async def _truncate_file(self, segment: Segment) -> None:
-        """Leave nothing after the segment's end, durably. Zeros come back off the hot path: cutting needs no space."""
+        """Durably truncate the file at the segment's end.
+
+        Zero-filling happens later in the background, so that truncation needs no free space.
+        """
         await self._files.forget(segment.base_position)
         file = await self._fs.open(segment.path)
         try:
@@ -384,7 +395,7 @@ class CommitLog(CommitLogReader):
             await file.aclose()
 
     async def drop_first_segments(self, count: int) -> None:
-        """Delete the `count` oldest segments, never the newest. The caller knows that they are not needed."""
+        """Delete the `count` oldest segments, never the newest. The caller must know that they are not needed."""
         self._check_no_fault()
         if not 0 <= count < len(self._segments):
             raise ValueError(f"cannot drop {count} of {len(self._segments)} segments")
@@ -414,52 +425,63 @@ class CommitLog(CommitLogReader):
             raise LogUnusable("the log is unformed")
 
     def _impair(self, error: OSError) -> None:
-        """A write or sync failed: final for this open log."""
+        """Record a failed write or sync. The log stays impaired until it is reopened."""
         self._set_fault(LogFault("impaired", str(error)))
 
     def declare_lost(self, detail: str) -> None:
-        """What belongs to this log is gone and no entry can mend it (the state before its first entry): install."""
+        """Mark the log as needing an installation, because state that entries cannot repair is lost.
+
+        An example is the state before the log's first entry.
+        """
         damage = Damage(self.first_index, self.first_position, self.base, needs_install=True, detail=detail)
         self._set_fault(LogFault("damaged", detail, damage))
 
     @property
     def suspect(self) -> bool:
-        """Whether a tail may be missing that was acknowledged: no vote may be granted."""
+        """Whether an acknowledged tail may be missing. If so, the replica must not grant votes."""
         return self.marks.values.suspect
 
     async def note_suspect(self) -> None:
-        """Damage was found: acknowledged entries may be missing, whatever a recovery after this makes of the bytes.
+        """Record that damage was found, so acknowledged entries may be missing whatever a later recovery concludes.
 
-        Durable when it returns. Raises `OSError`.
+        The mark is durable on return. Raises `OSError`.
         """
         await self.marks.put(suspect=True)
 
     async def clear_suspect(self) -> None:
-        """The replica has caught up with a leader elected without it: what was cut off has been made good."""
+        """Clear the suspect mark, once the replica has caught up with a leader that was elected without it.
+
+        Any acknowledged entries that were truncated are restored by then.
+        """
         await self.marks.put(suspect=False)
         if self.result is LogCondition.SUSPECT:
             self.result = LogCondition.CRASH
 
-    # -- repair: verified entries in the place of damage --------------------------------------------------------------
+    # -- repair: overwriting damage with verified entries -------------------------------------------------------------
 
     async def repair(self, entries: Sequence[Entry]) -> None:
-        """Put verified entries in the place of damage. `fault.damage` says which are missing.
+        """Overwrite damage with verified entries. `fault.damage` specifies which entries are needed.
 
-        They must chain onto the good entry before the damage and, where one is known, onto the good one after it;
-        without that nothing is written and `LogMismatch` is raised. Then the segments in which damage was found are
-        checked as a whole: afterwards `fault` is None, or names the next run of entries that is missing. Raises
-        `LogUnusable` when there is nothing to repair or only an install would help.
+        They must chain onto the good entry before the damage and, if one is known, onto the good entry after it.
+        Otherwise nothing is written and `LogMismatch` is raised. The segments in which damage was found are then
+        checked in full. Afterwards `fault` is None, or specifies the next run of missing entries.
+
+        Raises `LogUnusable` if there is nothing to repair, or if only an installation would help.
         """
         damage = self.fault.damage if self.fault is not None else None
         if damage is None or damage.needs_install:
-            raise LogUnusable("install from a peer" if damage is not None else "the log has no damage to repair")
+            raise LogUnusable(
+                "the log cannot be repaired in place; install it from a peer"
+                if damage is not None
+                else "the log has no damage to repair"
+            )
         check_repair(self, damage, entries)
         self._begin_write()
         try:
             with trio.CancelScope(shield=True):
                 async with self._files.layout:
                     await overwrite(self._fs, self, entries)
-                    if damage.first_index > self.last.index:  # found at the opening: what lies after is not known yet
+                    if damage.first_index > self.last.index:  # found on opening, so the rest is not read yet
                         await self._reload()
                     for entry in entries:
                         base = entry.position - entry.position % self.segment_bytes
@@ -474,8 +496,8 @@ class CommitLog(CommitLogReader):
         self._files.wake()
 
     async def _reload(self) -> None:
-        """Read everything anew and swap it in."""
-        self._files.prepared = None  # the sweep removes the file
+        """Run recovery again and adopt its result."""
+        self._files.prepared = None  # `remove_unused` deletes the file
         await self._files.aclose()
         found = await recover(
             self._fs, self.marks.values, marks_lost=self.marks.lost, machine_stayed_up=self.machine_stayed_up
@@ -486,10 +508,10 @@ class CommitLog(CommitLogReader):
         self.fault = None
         await self._adopt(found)
 
-    # -- carrying out what recovery found -----------------------------------------------------------------------------
+    # -- applying the result of recovery ------------------------------------------------------------------------------
 
     async def _adopt(self, found: RecoveredLog) -> None:
-        """Carry out what recovery found: mend, cut, rewrite, sync."""
+        """Apply the result of recovery: repair headers, truncate, rewrite the tail and sync."""
         self.result, self.detail, self.tail_truncated = found.result, found.detail, found.truncate
         self.terms, self.last = found.terms, found.last
         self.hint = min(max(found.hint, self.marks.values.floor.index), found.last.index)
@@ -516,7 +538,7 @@ class CommitLog(CommitLogReader):
             except EntryDamaged as error:
                 again = await recover(self._fs, self.marks.values, machine_stayed_up=self.machine_stayed_up)
                 if again.last.index >= found.last.index:
-                    raise OSError(errno.EIO, f"the disk gives other bytes each time: {error}") from error
+                    raise OSError(errno.EIO, f"the disk returns different bytes on each read: {error}") from error
                 again.truncate |= found.truncate
                 await self._adopt(again)
                 return
@@ -536,11 +558,11 @@ async def open_commit_log(
     clean_on_exit: bool = True,
     boot_id: str = "",
 ) -> AsyncIterator[CommitLog]:
-    """Recover the log and keep its files for as long as the block runs.
+    """Recover the log and keep its files open for the duration of the block.
 
-    `result` says what was found. A damaged log opens too (its good prefix can be read, and repaired); only files of
-    another lineage or a newer format raise `StoreRefused`. Left without an error, the log is marked clean.
-    `boot_id` names this life of the machine; empty: not known.
+    `result` holds the condition that recovery found. A damaged log also opens: its good prefix can be read, and it can
+    be repaired. Only files of another lineage or a newer format raise `StoreRefused`. If the block exits without an
+    error, the log is marked clean. `boot_id` identifies the machine's current boot, and is empty if unknown.
     """
     await fs.mkdir(LOG_DIR)
     await fs.mkdir(SIDE_DIR)
@@ -559,11 +581,11 @@ async def open_commit_log(
             yield self
             nursery.cancel_scope.cancel()
         if clean_on_exit and self.fault is None and self.formed:
-            with trio.CancelScope(shield=True):  # waits for the disk only
+            with trio.CancelScope(shield=True):  # waits only for the disk
                 try:
                     await self.mark_clean()
                 except OSError as error:
-                    log.warning("log not marked clean", extra={"detail": str(error)})
+                    log.warning("cannot mark the log as clean", extra={"detail": str(error)})
     finally:
         self._closed = True
         with trio.CancelScope(shield=True):

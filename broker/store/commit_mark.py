@@ -1,10 +1,10 @@
-"""The newest entry that this replica knew to be committed, kept across a crash of the process.
+"""The newest entry that this replica knew to be committed, kept across a process crash.
 
-The log names an entry as committed only in a later entry, so after a crash the last acknowledged entries look like an
-uncommitted tail. Raft does not need to know better. But if the group has meanwhile lost them (decision 17), the replica
-would truncate the only copy without noticing. With this mark it reports the divergence instead.
+The log marks an entry as committed only in a later entry, so after a crash the last acknowledged entries look like an
+uncommitted tail. That is enough for Raft. But if the replica group has meanwhile lost them (docs/decisions/0017), the
+replica would truncate the only copy without noticing. With this mark, it reports the divergence instead.
 
-The mark is written to the page cache and never synced. It counts only if the log still holds that very entry, so a
+The mark is written to the page cache and never synced. It counts only if the log still holds exactly that entry, so a
 missing, stale or torn mark is harmless.
 """
 
@@ -32,7 +32,7 @@ _MARK: Final = struct.Struct(">QQI")
 class CommitMark:
     def __init__(self, write: Callable[[int, bytes], None] | None = None) -> None:
         self.index = 0
-        """0: there is no valid mark."""
+        """The marked index, or 0 if there is no valid mark."""
         self._write = write
 
     def advance(self, index: int, term: int, crc: int) -> None:
@@ -46,7 +46,7 @@ class CommitMark:
 
 @asynccontextmanager
 async def open_commit_mark(fs: FileSystem, log: CommitLog) -> AsyncIterator[CommitMark]:
-    """Never fails: a replica on a full or failing disk starts without a mark."""
+    """Open the commit mark. This never fails: a replica on a full or failing disk starts without a mark."""
     file: File | None = None
     mark = CommitMark()
     try:
@@ -61,5 +61,5 @@ async def open_commit_mark(fs: FileSystem, log: CommitLog) -> AsyncIterator[Comm
         yield mark
     finally:
         if file is not None:
-            with trio.CancelScope(shield=True):  # waits for the disk only
+            with trio.CancelScope(shield=True):  # waits only for the disk
                 await file.aclose()

@@ -1,4 +1,4 @@
-"""The thread that writes and syncs one open file, where it is compiled (`disk_thread.pyx`)."""
+"""Type stubs for the compiled thread that writes and syncs one open file (`disk_thread.pyx`)."""
 
 from collections.abc import Sequence
 from typing import final

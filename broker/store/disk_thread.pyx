@@ -1,10 +1,10 @@
 # cython: language_level=3
-"""The thread that writes and syncs one open file, compiled: it never needs the interpreter's lock.
+"""The compiled thread that writes and syncs one open file. It never needs the GIL.
 
-`PythonDiskThread` (`fs.py`) is the twin that it must equal.
+It must behave exactly like `PythonDiskThread` (`fs.py`).
 
-A job belongs to the loop, which makes it and frees it once the event has told that it ended. The thread only fills in
-`error`, and does not touch the job after the event.
+The event loop owns each job: it allocates the job, and frees it once the event signals completion. The thread only sets
+`error`, and does not touch the job after signalling.
 """
 
 cimport cython
@@ -68,7 +68,7 @@ cdef extern from * nogil:
     void start_writeback(int fd, off_t at, off_t size)
 
 cdef enum:
-    BEHIND = 1 << 20        # what is written without a sync sets out for the disk in such pieces
+    BEHIND = 1 << 20        # writeback of unsynced data is started in chunks of this size
     IOV_MAX = 1024          # Linux's UIO_MAXIOV
 
 
@@ -81,9 +81,9 @@ cdef struct Job:
     iovec* parts
 
 
-cdef struct JobQueue:           # where the loop leaves jobs for the thread
+cdef struct JobQueue:           # the jobs that the event loop has queued for the thread
     int fd
-    int event           # the loop reads here how many jobs have ended
+    int event           # the loop reads the number of completed jobs here
     int notify          # the thread writes it here: the same eventfd, or the other end of a pipe
     bint closing
     Job* first
@@ -93,7 +93,7 @@ cdef struct JobQueue:           # where the loop leaves jobs for the thread
 
 
 cdef int _write(int fd, Job* job) noexcept nogil:
-    """An error number, or 0 when every byte is written: the kernel may take less than it is asked to."""
+    """Write the whole job, continuing after short writes. Return an error number, or 0 on success."""
     cdef iovec* part = job.parts
     cdef int left = job.count
     cdef off_t at = job.at
@@ -155,19 +155,19 @@ cdef void* _run(void* argument) noexcept nogil:
         job.error = error
         behind = 0 if job.sync else job.at & -<off_t>BEHIND
         write(queue.notify, &one, sizeof(one))
-        if behind > set_out:    # only a hint, so that the next sync is short: it leaves all errors to that sync
+        if behind > set_out:    # only a hint to shorten the next sync, which reports any errors
             start_writeback(queue.fd, set_out, behind - set_out)
             set_out = behind
 
 
 @cython.final
-@cython.no_gc              # it must not let go of what the thread is writing
+@cython.no_gc              # the GC must not free buffers that the thread is writing
 cdef class DiskThread:
     cdef JobQueue* queue
     cdef pthread_t thread
     cdef bint running
-    cdef pid_t process      # a fork has the object and not the thread
-    cdef object held        # of each job that is not collected: its address, and what it writes
+    cdef pid_t process      # a forked child has the object but not the thread
+    cdef object held        # the address and buffers of each job that is not collected yet
 
     def __cinit__(self, int fd, int event, int notify=-1):
         cdef sigset_t all_signals, before

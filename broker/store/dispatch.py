@@ -1,17 +1,18 @@
-"""Dispatch: feeds committed entries to everything that is a function of the log: tables, ConsumeQueues, keys.
+"""Dispatch: feeds committed entries to everything that is derived from the log (tables, ConsumeQueues, keys).
 
-In log order, the same code on every replica and under every strategy. An entry is fed once it is committed *and* in
-this replica's own log (on its disk, where the strategy flushes), so only the CommitLog is ever read: by `allow` itself
-where little is due and in memory, else by the task. Per entry: the control payload first, then the records, then
-`entry_applied`; no await falls in between, so every reader sees an entry whole or not at all.
+Entries are fed in log order, by the same code on every replica and under every strategy. An entry is fed once it is
+committed *and* in this replica's own log (on its disk, if the strategy flushes), so only the CommitLog is ever read.
+`allow` feeds entries itself if they are few and in memory, and the task feeds the rest. For each entry, the control
+payload comes first, then the records, then `entry_applied`. There is no await in between, so readers see each entry
+atomically.
 
-Feeding an entry again is harmless: queue units are addressed by their offset, and equal ones are skipped. The
-opposite, an offset that holds something else, is `StoreBroken`: the replica group stops.
+Feeding is idempotent: queue units are addressed by their offset, and equal ones are skipped. If an offset already holds
+a different unit, `StoreBroken` is raised and the replica group stops.
 
-Dispatch gets an entry's records as `Columns`, filled by one walk, instead of an object per message. There are two
-walks. The careful one is in Python and right in every case; it says what is wrong with a record. The fast one
-(`trimq.message._fast`) is compiled where the machine that installs trimq has a compiler. It knows ordinary records
-only, and gives up without a word (None) on everything else: then the careful one walks. What both give is equal
+Dispatch gets an entry's records as `Columns`, filled in one pass, instead of an object per message. There are two
+implementations of that pass. The Python one handles every case and reports what is wrong with a record. The fast one
+(`trimq.message._fast`) is compiled if a compiler is available when trimq is installed. It handles only ordinary
+records, and returns None for anything else, which falls back to Python. Both produce the same result
 (`tests/store/test_columns.py`).
 """
 
@@ -46,20 +47,20 @@ else:
     _fast_walk = walk
 
 COMPILED = _fast_walk is not None
-"""This installation has the fast walk."""
+"""Whether the compiled implementation is installed."""
 
 _NONE: array[int] = array("q")
 _code_of = lru_cache(maxsize=65_536)(tags_code)
 
 READ_BYTES: Final = 1024 * 1024
 SLICE_BYTES: Final = 256 * 1024
-"""After so much the loop gets its turn."""
+"""Dispatch yields to the event loop after this many bytes."""
 REPAIR_POLL_S: Final = 0.1
-"""How often to look whether damage has been repaired."""
+"""The interval for checking whether damage has been repaired."""
 
 
 class Columns(Struct, frozen=True, gc=False):
-    """What the indexes and the tables take from the records of one entry, in the order of the log."""
+    """The data that the indexes and tables need from the records of one entry, in log order."""
 
     topics: list[bytes]
     queue_ids: array[int]
@@ -69,18 +70,20 @@ class Columns(Struct, frozen=True, gc=False):
     uniques: list[bytes | None]
     """UNIQ_KEY of each record that has one."""
     last_store_ms: int
-    """When the last record was stored; 0 when there is none."""
+    """The store time of the last record, or 0 if there is none."""
     runs: list[tuple[int, int, array[int]]]
-    """Records that follow one another in one queue: queue key, offset of the first, units of the queue index (three
-    words each). A record joins the newest run of its queue, or begins one when there is a gap."""
+    """Runs of consecutive records in one queue: (queue key, first offset, queue index units of three words each).
+
+    A record extends the newest run of its queue, or starts a new run after a gap.
+    """
     hashes: array[int]
     seconds: array[int]
     places: array[int]
-    """Key index: hash, store time and position of every key of every record."""
+    """For the key index: the hash, store time and position of every key of every record."""
 
 
 def columns_of(records: Buffer, topic_id: Callable[[bytes], int]) -> Columns:
-    """Walk the records of an entry. Raises `RecordError`, and what `topic_id` raises for a topic it does not know."""
+    """Parse the records of an entry. Raises `RecordError`, or whatever `topic_id` raises for an unknown topic."""
     if _fast_walk is not None:
         found = _fast_walk(records, topic_id, key_seed, _code_of, TIMER_TOPIC)
         if found is not None:
@@ -89,7 +92,7 @@ def columns_of(records: Buffer, topic_id: Callable[[bytes], int]) -> Columns:
 
 
 def walk_carefully(records: Buffer, topic_id: Callable[[bytes], int]) -> Columns:
-    """The walk in Python."""
+    """The Python implementation of `columns_of`."""
     topics: list[bytes] = []
     queue_ids, queue_offsets = array("i"), array("q")
     positions, reconsumes = array("q"), array("i")
@@ -106,7 +109,7 @@ def walk_carefully(records: Buffer, topic_id: Callable[[bytes], int]) -> Columns
         position, store_ms = head.position, head.store_ms
         if position < 0 or head.queue_offset < 0 or not 0 <= head.queue_id <= 0xFFFF:
             place = f"position {position}, queue {head.queue_id}, offset {head.queue_offset}"
-            raise RecordError(f"record at {head.at}: no log has {place}")
+            raise RecordError(f"record at {head.at} has an invalid location: {place}")
         tag, unique, keys = index_values(head.properties)
         if topic == TIMER_TOPIC:
             code = due_time(head.properties)
@@ -135,35 +138,35 @@ def walk_carefully(records: Buffer, topic_id: Callable[[bytes], int]) -> Columns
 
 
 class StateMachine(Protocol):
-    """The tables that are functions of the log. Called by the dispatcher only, in log order."""
+    """The tables that are derived from the log. Only the dispatcher calls them, in log order."""
 
     def apply_control(self, entry: Entry, payload: bytes) -> None:
         """Apply the control payload of an entry."""
         ...
 
     def topic_id(self, topic: bytes) -> int:
-        """The id of a topic. Raises `KeyError`: the log is broken."""
+        """Return the id of a topic. Raises `KeyError` for an unknown topic, which means a corrupt log."""
         ...
 
     def apply_records(self, entry: Entry, found: Columns) -> None:
-        """Called once per messages entry, before `entry_applied`."""
+        """Apply the records of an entry. Called once per messages entry, before `entry_applied`."""
         ...
 
     def entry_applied(self, entry: Entry, touched: Mapping[int, int]) -> None:
-        """Everything of the entry can be seen now. `touched`: queue key to its new next offset."""
+        """Finish an entry, all of which is now visible. `touched` maps a queue key to its new next offset."""
         ...
 
     def snapshot(self) -> Callable[[], bytes]:
-        """A flat copy now; the returned function encodes it, perhaps in a thread."""
+        """Take a flat copy of the state. Return a function that encodes it, which may run in a thread."""
         ...
 
     def restore(self, data: bytes) -> None:
-        """Become what `snapshot` saw."""
+        """Restore the state from a snapshot."""
         ...
 
 
 class EntryDispatcher:
-    """Feeds entries up to what is allowed and in the log. `run` is its task."""
+    """Feeds the entries that are both committed and in the log. `run` is its background task."""
 
     def __init__(self, log: CommitLog, queues: QueueIndex, keys: KeyIndex, machine: StateMachine) -> None:
         self._log = log
@@ -172,26 +175,27 @@ class EntryDispatcher:
         self._machine = machine
         self._allowed = 0
         self._idle = False
-        """The task waits for more."""
+        """Whether the task is waiting for more entries."""
         self._met: Exception | None = None
-        """What the task has to raise."""
+        """An error from `_feed_now` for the task to raise."""
         self._wake = trio.Event()
         self._moved: trio.Event | None = None
-        """There while somebody waits for the next step."""
+        """Exists only while a caller waits for progress."""
         self.index = 0
-        """Newest entry that was fed."""
+        """The index of the newest entry that was fed."""
         self.end = 0
-        """Position after it."""
+        """The end position of that entry."""
         self.failure: Exception | None = None
 
     def start_at(self, index: int, end: int) -> None:
-        """Everything up to here has been restored."""
+        """Start after `index`, up to which the state has been restored."""
         self.index, self.end = index, end
 
     def allow(self, index: int) -> None:
-        """Entries up to `index` are committed. Also the wake-up after a write, which bounds it too.
+        """Allow entries up to `index` to be fed, because they are committed.
 
-        They are fed at once where they are few and in memory. The task gets the rest.
+        Also call this after a write, since the end of the log limits dispatch too. Entries are fed at once if they are
+        few and in memory. The task feeds the rest.
         """
         if index > self._allowed:
             self._allowed = index
@@ -200,11 +204,11 @@ class EntryDispatcher:
             self._wake.set()
 
     def _feed_now(self, limit: int) -> bool:
-        """Feed up to `limit` without a pass of the scheduler. False: the task has to go on."""
+        """Feed up to `limit` without yielding. Return False if the task must take over."""
         entries = self._log.cached(self.index + 1, SLICE_BYTES)
         if entries is None or entries[-1].index < limit:
             return False
-        self._idle = False  # what is told of an entry may come back here
+        self._idle = False  # an entry's listeners may reenter `allow`
         try:
             for entry in entries:
                 if entry.index <= limit:
@@ -217,7 +221,7 @@ class EntryDispatcher:
         return True
 
     async def wait(self, index: int) -> None:
-        """Return when entry `index` has been fed. Raises the failure that ended dispatch."""
+        """Wait until entry `index` has been fed. Raises `StoreBroken` if dispatch has failed."""
         while self.index < index:
             if self.failure is not None:
                 raise StoreBroken(f"dispatch has stopped: {self.failure}") from self.failure
@@ -226,9 +230,9 @@ class EntryDispatcher:
             await self._moved.wait()
 
     async def run(self) -> None:
-        """Feed until cancelled. Raises `StoreBroken`, the machine's own errors, `OSError`.
+        """Feed entries until cancelled. Raises `StoreBroken`, `OSError` and the state machine's errors.
 
-        Damage in the way is waited for: it is repaired from a peer, or the replica is installed anew.
+        At a damaged entry, wait until it is repaired from a peer or the replica is reinstalled.
         """
         log = self._log
         try:
@@ -245,7 +249,7 @@ class EntryDispatcher:
                         self._idle = False
                     continue
                 if self.index + 1 < log.first_index:
-                    await trio.sleep(REPAIR_POLL_S)  # the log begins later: only an installation helps
+                    await trio.sleep(REPAIR_POLL_S)  # the log starts later, so only an installation helps
                     continue
                 try:
                     await self._feed_to(limit)
@@ -280,7 +284,7 @@ class EntryDispatcher:
             self._moved = None
 
     def feed(self, entry: Entry) -> None:
-        """Feed one entry, the next in order."""
+        """Feed the next entry."""
         assert entry.index == self.index + 1, f"entry {entry.index} after {self.index}"
         machine = self._machine
         if entry.flags & CONTROL:
@@ -292,13 +296,13 @@ class EntryDispatcher:
         machine.entry_applied(entry, touched)
 
     def _enter(self, entry: Entry, touched: dict[int, int]) -> Columns:
-        """Into the queues, neighbours at once, and into the key index."""
+        """Add an entry's records to the queue index, run by run, and to the key index."""
         try:
             found = columns_of(entry.records, self._machine.topic_id)
         except KeyError as error:
-            raise StoreBroken(f"entry {entry.index} holds a record of a topic that nobody created: {error}") from None
+            raise StoreBroken(f"entry {entry.index} contains a record of an unknown topic: {error}") from None
         except RecordError as error:
-            raise StoreBroken(f"entry {entry.index} holds what is no record: {error}") from None
+            raise StoreBroken(f"entry {entry.index} contains a malformed record: {error}") from None
         extend = self._queues.extend
         for key, first, units in found.runs:
             touched[key] = extend(key, first, units)

@@ -1,28 +1,28 @@
-"""The log entry: a 64-byte header and a body, one format under every replication strategy.
+"""The log entry: a 64-byte header and a body, in the same format under every replication strategy.
 
-An entry is a *batch* formed by group commit. Its body is a run of message records in RocketMQ's own byte layout and,
-when `CONTROL` is set, a control payload (CBOR) after them; the payload is applied before the records. Everything is
-fixed by the leader, so the bytes it writes are the bytes it sends and the bytes every follower writes.
+An entry is a *batch* formed by group commit. Its body is a sequence of message records in RocketMQ's own byte layout,
+followed by a control payload (CBOR) if `CONTROL` is set. The payload is applied before the records. The leader fixes
+every byte, so it writes and sends the same bytes that every follower writes.
 
-Header, big-endian (docs/protocol.md has the same table):
+The header is big-endian (docs/protocol.md has the same table):
 
     ==== ==== =============== ==========================================================================
-    off  size field           why
+    off  size field           purpose
     ==== ==== =============== ==========================================================================
-    0    4    header size     always 64; with the magic a pattern that a scan can look for
+    0    4    header size     always 64; with the magic, a pattern that a scan can search for
     4    4    magic, version  three bytes `TQE` and the version
     8    1    kind            `EntryKind`
     9    1    flags           `CONTROL`, `GAP`
     10   2    record count
-    12   4    body length     a `GAP` body exists as zeros in the segment only: not sent, not checked
+    12   4    body length     a `GAP` body exists only as zeros in the segment: not sent, not checked
     16   8    index
-    24   8    term            master-slave: epoch
-    32   8    position        must match the place: catches misplaced and recycled bytes
-    40   8    commit hint     the leader's commit index when the entry was formed: never cut at or below it
-    48   4    lineage tag     catches bytes of another group or of a previous life
-    52   4    previous CRC    header CRC of the entry before: equal CRC at i means equal prefix up to i
+    24   8    term            the epoch, in master-slave replication
+    32   8    position        must match the actual position: detects misplaced and recycled bytes
+    40   8    commit hint     the leader's commit index when it formed the entry: never truncate at or below it
+    48   4    lineage tag     detects bytes of another replica group, or of an earlier log of this one
+    52   4    previous CRC    header CRC of the previous entry: equal CRC at i means equal prefix up to i
     56   4    body CRC32
-    60   4    header CRC32    over bytes 0..59: a header's validity is decidable without its body
+    60   4    header CRC32    over bytes 0..59, so that a header can be validated without its body
     ==== ==== =============== ==========================================================================
 
 Nothing here does I/O.
@@ -37,7 +37,7 @@ from io import BytesIO
 from typing import Final
 
 from msgspec import Struct
-from zlib_ng.zlib_ng import crc32  # by the processor's own instructions: every node sums every byte
+from zlib_ng.zlib_ng import crc32  # hardware-accelerated: every node checksums every byte
 
 from broker.store.errors import EntryDamaged
 
@@ -72,7 +72,7 @@ MARKER: Final = struct.pack(">II", HEADER_BYTES, MAGIC)
 """The eight bytes that every entry starts with."""
 
 ENTRY_MAX_BYTES: Final = 8 * 1024 * 1024
-"""Header and body. Also the most that one sync may cover (the distance in the proof-of-sync rule)."""
+"""The limit for header plus body. Also the most that one sync may cover (see the proof of sync in `recovery.py`)."""
 
 BODY_MAX_BYTES: Final = ENTRY_MAX_BYTES - HEADER_BYTES
 RECORDS_MAX_COUNT: Final = 65_535
@@ -98,7 +98,7 @@ class EntryKind(IntEnum):
 
 
 class StoredEntryId(Struct, frozen=True, gc=False):
-    """Names one entry and, through the chained CRC, the whole prefix that ends with it."""
+    """Identifies one entry and, through the chained CRC, the whole prefix that ends with it."""
 
     index: int
     term: int
@@ -109,11 +109,11 @@ class StoredEntryId(Struct, frozen=True, gc=False):
 
 
 START: Final = StoredEntryId(0, 0, 0, 0)
-"""What stands before the first entry."""
+"""The id that precedes the first entry."""
 
 
 class EntryHeader(Struct, frozen=True, gc=False):
-    """A checked header whose body has not been looked at."""
+    """A validated header whose body has not been checked."""
 
     index: int
     term: int
@@ -130,7 +130,7 @@ class EntryHeader(Struct, frozen=True, gc=False):
 
     @property
     def size(self) -> int:
-        """Bytes in the position space, a filler's gap included."""
+        """The size in the position space, including a filler's gap."""
         return HEADER_BYTES + self.body_length
 
     @property
@@ -139,7 +139,7 @@ class EntryHeader(Struct, frozen=True, gc=False):
 
     @property
     def data_size(self) -> int:
-        """Bytes on the wire: a filler travels as its header alone."""
+        """The size on the wire. A filler is sent as its header alone."""
         return HEADER_BYTES if self.flags & GAP else HEADER_BYTES + self.body_length
 
     @property
@@ -148,7 +148,7 @@ class EntryHeader(Struct, frozen=True, gc=False):
 
 
 class Entry(Struct, gc=False, eq=False):
-    """A complete, checked entry and its bytes. Never changed."""
+    """A complete, validated entry and its bytes. It is never modified."""
 
     index: int
     term: int
@@ -163,7 +163,7 @@ class Entry(Struct, gc=False, eq=False):
     crc: int
     body_length: int
     data: bytes
-    """Header and body; of a filler the header alone."""
+    """Header and body, or only the header for a filler."""
     end: int
     """First position after the entry."""
     _records_length: int = -1
@@ -176,7 +176,7 @@ class Entry(Struct, gc=False, eq=False):
 
     @property
     def size(self) -> int:
-        """Bytes in the position space, a filler's gap included."""
+        """The size in the position space, including a filler's gap."""
         return HEADER_BYTES + self.body_length
 
     @property
@@ -185,7 +185,7 @@ class Entry(Struct, gc=False, eq=False):
 
     @property
     def records_length(self) -> int:
-        """Bytes of the records, which stand first in the body. Raises `EntryDamaged` when they do not add up."""
+        """The size of the records, which come first in the body. Raises `EntryDamaged` if they overrun it."""
         known = self._records_length
         if known < 0:
             known = self._records_length = _walk_records(self)
@@ -193,19 +193,19 @@ class Entry(Struct, gc=False, eq=False):
 
     @property
     def records(self) -> memoryview:
-        """The message records, back to back; empty when there are none."""
+        """The concatenated message records. Empty if there are none."""
         return memoryview(self.data)[HEADER_BYTES : HEADER_BYTES + self.records_length]
 
     @property
     def control(self) -> bytes:
-        """The control payload (CBOR), `b""` when there is none."""
+        """The control payload (CBOR), or `b""` if there is none."""
         if not self.flags & CONTROL:
             return b""
         return self.data[HEADER_BYTES + self.records_length :]
 
 
 def _walk_records(entry: Entry) -> int:
-    """Length of the run of `record_count` records: each begins with its own total size (u32)."""
+    """Return the total size of the `record_count` records. Each starts with its own size (u32)."""
     if entry.flags & GAP:
         return 0
     body = entry.body_length
@@ -223,7 +223,7 @@ def _walk_records(entry: Entry) -> int:
 
 
 def lineage_tag(lineage: int) -> int:
-    """The 32-bit tag that entries carry for a replica group's 64-bit lineage."""
+    """Return the 32-bit tag that entries store for a replica group's 64-bit lineage."""
     return crc32(lineage.to_bytes(8, "big"))
 
 
@@ -238,12 +238,13 @@ def seal_entry(
     control: bytes = b"",
     record_count: int = 0,
 ) -> Entry:
-    """Close a batch that was opened on `prev`: index `prev.index + 1`, position `prev.end`.
+    """Build the entry that follows `prev`, with index `prev.index + 1` and position `prev.end`.
 
-    `lineage` is the 32-bit tag. `records` may hold several records per element, so their number is given apart.
-    The caller keeps the limits (`BODY_MAX_BYTES`, `RECORDS_MAX_COUNT`) and the segment's end (`fits`).
+    `lineage` is the 32-bit tag. An element of `records` may hold several records, so `record_count` is passed
+    separately. The caller must respect the limits (`BODY_MAX_BYTES`, `RECORDS_MAX_COUNT`) and the segment's end
+    (`fits`).
     """
-    # BytesIO takes over a bytes object that nobody else holds, and gives it back: the records are copied once.
+    # BytesIO adopts an unshared bytes object and returns it without copying, so the records are copied only once.
     data = BytesIO(b"".join((_NO_HEADER, *records, control)))
     with data.getbuffer() as view:
         length, body_crc = len(view) - HEADER_BYTES, crc32(view[HEADER_BYTES:])
@@ -264,7 +265,7 @@ def seal_entry(
 
 
 def seal_filler(*, prev: StoredEntryId, term: int, lineage: int, commit_hint: int, segment_bytes: int) -> Entry:
-    """The entry that takes the rest of the segment in which `prev` ends."""
+    """Build the filler entry that takes up the rest of the segment in which `prev` ends."""
     rest = -prev.end % segment_bytes
     assert rest >= HEADER_BYTES, (prev, segment_bytes)
     length = rest - HEADER_BYTES
@@ -280,25 +281,25 @@ def seal_filler(*, prev: StoredEntryId, term: int, lineage: int, commit_hint: in
 
 
 def fits(prev_end: int, size: int, segment_bytes: int) -> bool:
-    """Whether an entry of `size` bytes may follow at `prev_end`, or a filler must come first.
+    """Return whether an entry of `size` bytes may start at `prev_end`. If not, a filler must come first.
 
-    It ends exactly at the segment's end, or leaves room for at least a filler's header.
+    The entry must end exactly at the segment's end, or leave space for at least a filler's header.
     """
     rest = segment_bytes - prev_end % segment_bytes
     return size == rest or size + HEADER_BYTES <= rest
 
 
 def parse_header(buf: bytes | bytearray | memoryview, at: int = 0, *, position: int = 0) -> EntryHeader:
-    """Check one header at `buf[at:]`; `position` only names the place in an error. Raises `EntryDamaged`."""
+    """Parse and validate the header at `buf[at:]`. Raises `EntryDamaged`, which reports `position`."""
     if len(buf) - at < HEADER_BYTES:
-        raise EntryDamaged("header cut short", position=position)
+        raise EntryDamaged("truncated header", position=position)
     (
         size, magic, kind, flags, count, length, index, term, own_position, hint, lineage, prev_crc, body_crc, crc,
     ) = _HEADER.unpack_from(buf, at)  # fmt: skip
     if size != HEADER_BYTES or magic != MAGIC:
         raise EntryDamaged("no entry header", position=position)
     if crc32(memoryview(buf)[at : at + HEADER_BYTES - 4]) != crc:
-        raise EntryDamaged("header checksum", position=position)
+        raise EntryDamaged("header checksum mismatch", position=position)
     if not EntryKind.MESSAGES <= kind <= EntryKind.FILLER or flags & ~(CONTROL | GAP):
         raise EntryDamaged("written by a newer version: unknown kind or flags", position=position, index=index)
     if length > BODY_MAX_BYTES and not flags & GAP:
@@ -309,17 +310,17 @@ def parse_header(buf: bytes | bytearray | memoryview, at: int = 0, *, position: 
 
 
 def parse_entry(buf: bytes | bytearray | memoryview, at: int = 0, *, position: int = 0) -> Entry:
-    """Check one entry at `buf[at:]`, header and body. Raises `EntryDamaged`."""
+    """Parse and validate the entry at `buf[at:]`, header and body. Raises `EntryDamaged`."""
     h = parse_header(buf, at, position=position)
     end = at + h.data_size
     if end > len(buf):
-        raise EntryDamaged("body cut short", position=h.position, index=h.index)
+        raise EntryDamaged("truncated body", position=h.position, index=h.index)
     data = bytes(buf) if at == 0 and end == len(buf) else bytes(memoryview(buf)[at:end])
     if h.flags & GAP:
         if h.body_crc:
             raise EntryDamaged("filler with a body checksum", position=h.position, index=h.index)
     elif crc32(memoryview(data)[HEADER_BYTES:]) != h.body_crc:
-        raise EntryDamaged("body checksum", position=h.position, index=h.index)
+        raise EntryDamaged("body checksum mismatch", position=h.position, index=h.index)
     return Entry(
         h.index, h.term, h.kind, h.flags, h.record_count, h.position, h.commit_hint, h.lineage, h.prev_crc,
         h.body_crc, h.crc, h.body_length, data, h.end,
@@ -327,9 +328,9 @@ def parse_entry(buf: bytes | bytearray | memoryview, at: int = 0, *, position: i
 
 
 def parse_entries(buf: bytes | bytearray | memoryview) -> list[Entry]:
-    """Cut a run of entries as they travel (fillers as bare headers) and check each. Raises `EntryDamaged`.
+    """Parse and validate entries in wire format, in which fillers are bare headers. Raises `EntryDamaged`.
 
-    That they chain onto each other is the receiver's check: it knows what they are to follow.
+    The receiver must check that they form a chain, since only it knows which entry they should follow.
     """
     entries = []
     at, end = 0, len(buf)

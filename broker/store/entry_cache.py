@@ -1,8 +1,8 @@
-"""Recent entries in memory, bounded in bytes and in number.
+"""In-memory caches of entries, bounded in bytes and in number.
 
-Hot reads (dispatch, followers that keep up, consumers at the tail) are answered from here without a disk. Catch-up
-reads go past it, so one late consumer cannot push the tail out: entries read back from the disk have a small
-least-recently-used cache of their own.
+Hot reads (dispatch, followers that keep up, consumers at the tail) are served from here without disk access. Catch-up
+reads bypass the cache of recent entries, so a lagging consumer cannot evict the tail. Entries that are read from disk
+have a small LRU cache of their own.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from broker.store.entry import Entry
 __all__ = ["ColdCache", "RecentEntries"]
 
 RECENT_MAX_COUNT: Final = 16_384
-"""Objects, not bytes, are what the garbage collector walks."""
+"""Limits the number of objects, on which the cost of garbage collection depends."""
 
 
 class RecentEntries:
@@ -42,7 +42,7 @@ class RecentEntries:
         return self._entries.get(index)
 
     def run(self, index: int, max_bytes: int) -> list[Entry] | None:
-        """Entries from `index` on, at least one and at most `max_bytes`; None when the first is not here."""
+        """Return entries from `index`, up to `max_bytes` but at least one, or None if the first is not cached."""
         entry = self._entries.get(index)
         if entry is None:
             return None
@@ -61,7 +61,7 @@ class RecentEntries:
         return found
 
     def truncate(self, last_index: int) -> None:
-        """Forget the entries above `last_index`."""
+        """Drop the entries after `last_index`."""
         for index in range(max(last_index + 1, self._first), self._first + len(self._entries)):
             self._bytes -= len(self._entries.pop(index).data)
 
@@ -71,7 +71,7 @@ class RecentEntries:
 
 
 class ColdCache:
-    """Entries read back from the disk, checked; the least recently used go first."""
+    """An LRU cache of validated entries that were read from disk."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes

@@ -1,13 +1,13 @@
-"""Errors of the store, by who must act.
+"""The store's errors, grouped by the action that they require.
 
 `StoreError`
-    ├── `StoreRefused`   the store must not be opened like this (another cluster, a newer format): the operator acts
-    ├── `StoreBroken`    an invariant does not hold (a queue offset used twice): this replica group stops
-    ├── `LogMismatch`    the caller's entries do not continue the log: the caller is wrong, nothing was written
+    ├── `StoreRefused`   the store must not be opened (another cluster, a newer format): the operator must act
+    ├── `StoreBroken`    an invariant is violated (a queue offset used twice): this replica group stops
+    ├── `LogMismatch`    the caller's entries do not continue the log: nothing was written
     ├── `EntryDamaged`   bytes on the disk are not what was written: the replica is damaged until repaired
     └── `LogUnusable`    the log is impaired, damaged, unformed or closed: reopen, repair or form it first
 
-Disk trouble itself stays what it is, an `OSError`. `NoSpace` and `TierError` leave the log intact.
+Disk errors propagate as `OSError`. `NoSpace` and `TierError` leave the log intact.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ __all__ = [
 
 
 class StoreError(Exception):
-    """Base of everything the store raises on its own account."""
+    """Base class of the store's own errors."""
 
 
 class StoreRefused(StoreError):
-    """The files under this root belong to something else, or to a newer version. Nothing was touched."""
+    """The files under this root belong to another store, or to a newer version. Nothing was modified."""
 
 
 class StoreBroken(StoreError):
-    """An invariant does not hold. Going on could serve wrong data: the replica group stops (fail-stop)."""
+    """An invariant is violated. Continuing could serve wrong data, so the replica group stops (fail-stop)."""
 
 
 class LogMismatch(StoreError):
@@ -44,9 +44,9 @@ class LogMismatch(StoreError):
 
 
 class EntryDamaged(StoreError):
-    """Bytes that should be an entry are not one: wrong length, checksum, position, lineage or chain.
+    """An entry is corrupt: its length, checksum, position, lineage or chain is wrong.
 
-    `position` is where the bad entry starts in the log, `index` its index when the caller knew it (else 0).
+    `position` is where the bad entry starts in the log. `index` is its index, or 0 if unknown.
     """
 
     def __init__(self, reason: str, *, position: int, index: int = 0) -> None:
@@ -57,15 +57,15 @@ class EntryDamaged(StoreError):
 
 
 class LogUnusable(StoreError):
-    """The log cannot take this call in its present state; the message says which state and why."""
+    """The log cannot accept this call in its current state. The message gives the state and its cause."""
 
 
 class TierError(OSError):
-    """The tier does not give or take a file now. That never means that a message is gone: ask again."""
+    """The tier cannot read or store a file now. This never means that a message is gone, so retry."""
 
 
 class TierDamaged(TierError):
-    """The tier answers, but not with the bytes of the file at `path`."""
+    """The tier responded, but not with the correct bytes of the file at `path`."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(reason)
@@ -73,7 +73,7 @@ class TierDamaged(TierError):
 
 
 class NoSpace(OSError):
-    """The disk is full. Nothing of the refused call was written; the log takes appends again once space is back."""
+    """The disk is full. The rejected data was not written, and the log accepts appends again once space is free."""
 
     def __init__(self, what: str) -> None:
         super().__init__(errno.ENOSPC, f"no space left for {what}")

@@ -1,18 +1,18 @@
-"""The file system as a small protocol, so that tests and the simulator own the disk; and the real implementation.
+"""A small file system protocol, so that tests and the simulator can replace the disk, and its real implementation.
 
-Promises of every implementation (`tests/store/test_fs.py` runs one suite over all of them):
+Every implementation guarantees the following (`tests/store/test_fs.py` runs one suite on all of them):
 
-- Paths are relative to the store's root, with `/` between parts; `..`, absolute and empty parts are refused.
-- `write(sync=True)` returns only when all parts are on the disk. A short write is continued until done or failed.
+- Paths are relative to the store's root, with `/` as separator. Absolute paths, `..` and empty parts are rejected.
+- `write(sync=True)` returns only when all parts are durable. A short write is continued until it completes or fails.
 - **A failed sync is final** for that open file: the kernel may have marked the dirty pages clean, so a later success
-  would prove nothing. Every later write or sync of it fails too.
-- A call that has begun outlives cancellation: the caller gets `Cancelled` after the disk is done, never in the middle.
-- A new, renamed or removed name is durable only after `sync_dir` of its directory.
+  would prove nothing. Every later write or sync on it fails too.
+- A call that has started is not interrupted by cancellation. The caller gets `Cancelled` only after the disk is done.
+- A created, renamed or removed name is durable only after `sync_dir` of its directory.
 
-The real implementation gives each file that is written its own thread, which reports finished jobs to the loop through
-an eventfd or a pipe. It is compiled where there was a compiler (`disk_thread.pyx`): then it never waits for the
-interpreter, nor the loop for it. The loop reads what the page cache has. All other calls use Trio's threads, with their
-own limiter. No file is mapped into memory: a page fault would block the loop unnoticed.
+The real implementation has one thread for each file that is written. The thread reports completed jobs to the event
+loop through an eventfd or a pipe. If it is compiled (`disk_thread.pyx`), it never waits for the GIL or holds it. Reads
+that hit the page cache run on the event loop. All other calls use Trio's threads, with their own limiter. No file is
+memory-mapped, because a page fault would block the event loop unnoticed.
 """
 
 from __future__ import annotations
@@ -61,24 +61,24 @@ IOV_MAX: Final = 1024
 """Buffers per pwritev (Linux's UIO_MAXIOV)."""
 
 RWF_NOWAIT: Final[int | None] = getattr(os, "RWF_NOWAIT", None)
-"""`None` where the C library has no preadv2: macOS, older musl, glibc before 2.26."""
+"""`None` if the C library has no preadv2: macOS, older musl, glibc before 2.26."""
 
 PROMPT_READ_BYTES: Final = 256 * 1024
-"""Largest read that the loop does itself when the page cache has it: some 50 µs."""
+"""The largest read that the event loop does itself on a page cache hit. It takes about 50 µs."""
 
 DISK_THREADS: Final = 8
-"""Disk calls of one store that may run in Trio's threads at once; the rest wait their turn."""
+"""The maximum number of one store's disk calls that run in Trio's threads at once."""
 
 
 class File(Protocol):
     """An open file."""
 
     async def write(self, at: int, parts: Sequence[bytes], *, sync: bool) -> None:
-        """Write all parts back to back from offset `at`; with `sync`, return when they are on the disk. `OSError`."""
+        """Write the parts consecutively at offset `at`. With `sync`, wait until they are durable. Raises `OSError`."""
         ...
 
     async def pread(self, at: int, size: int) -> bytes:
-        """Read; shorter than `size` only at the end of the file."""
+        """Read `size` bytes at offset `at`. The result is shorter only at the end of the file."""
         ...
 
     async def sync(self) -> None:
@@ -86,40 +86,43 @@ class File(Protocol):
         ...
 
     async def truncate(self, size: int) -> None:
-        """Cut or extend (with zeros) to `size`; durable after the next sync."""
+        """Truncate or zero-extend the file to `size`. The change is durable after the next sync."""
         ...
 
     async def aclose(self) -> None:
-        """Close. Twice is harmless. Unsynced writes stay unsynced."""
+        """Close the file, without syncing it. Closing twice is harmless."""
         ...
 
 
 @runtime_checkable
 class PromptFile(Protocol):
-    """An open file that can also begin to write from where nothing may wait."""
+    """An open file that can also start a write from synchronous code."""
 
     @property
     def idle(self) -> bool:
-        """Would a write begin at once?"""
+        """Whether a write would start at once."""
         ...
 
     def begin_write(self, at: int, parts: Sequence[bytes], done: Done, *, sync: bool = True) -> None:
-        """Like `write`; `done` is called once, always in a later pass, and must not raise."""
+        """Start a `write`. `done` is called once, always in a later pass of the event loop, and must not raise."""
         ...
 
 
 @runtime_checkable
 class Allocating(Protocol):
-    """An open file that can grow by zeros without writing them."""
+    """An open file that can be extended with zeros without writing them."""
 
     async def allocate(self, at: int, size: int) -> bool:
-        """Reserve room from the file's end, `at`, on; durable after the next sync. False: write the zeros instead."""
+        """Allocate `size` bytes at `at`, the end of the file. The change is durable after the next sync.
+
+        Returns False if the caller must write the zeros instead.
+        """
         ...
 
 
 @runtime_checkable
 class ImmediateFile(Protocol):
-    """A file that takes a few bytes without a thread."""
+    """A file that accepts small writes without a thread."""
 
     def write_now(self, at: int, data: bytes) -> None:
         """Write into the page cache, from the event loop. Raises `OSError`."""
@@ -130,23 +133,26 @@ class FileSystem(Protocol):
     """The directory tree of one store."""
 
     async def open(self, path: str, *, create: bool = False) -> File:
-        """Open for reading and writing. `FileNotFoundError` unless `create`, which never cuts an existing file."""
+        """Open a file for reading and writing. An existing file is never truncated.
+
+        Raises `FileNotFoundError` if it does not exist, unless `create` is set.
+        """
         ...
 
     async def listdir(self, path: str) -> list[str]:
-        """Names in a directory, sorted; the root is `""`. `FileNotFoundError` when it is missing."""
+        """Return the sorted names in a directory. The root is `""`. Raises `FileNotFoundError`."""
         ...
 
     async def mkdir(self, path: str) -> None:
-        """Make a directory whose parent exists; no error when it is there already."""
+        """Create a directory, unless it exists. Its parent must exist."""
         ...
 
     async def rename(self, old: str, new: str) -> None:
-        """Replace `new` by `old` atomically."""
+        """Atomically rename `old` to `new`, replacing any existing file."""
         ...
 
     async def unlink(self, path: str) -> None:
-        """Remove a file. `FileNotFoundError` when it is missing."""
+        """Remove a file. Raises `FileNotFoundError`."""
         ...
 
     async def sync_dir(self, path: str) -> None:
@@ -154,19 +160,19 @@ class FileSystem(Protocol):
         ...
 
     async def space(self) -> tuple[int, int]:
-        """Free and total bytes. What the file system keeps back is in neither, so the used share is that of `df`."""
+        """Return the free and total bytes. Both exclude reserved blocks, so the used share matches `df`."""
         ...
 
 
 @runtime_checkable
 class Offloading(Protocol):
-    """A file system that also has threads for long computations. The in-memory one has none, on purpose."""
+    """A file system that also has threads for long computations. The in-memory one deliberately has none."""
 
     async def offload(self, work: Callable[[], T]) -> T: ...
 
 
 async def offload(fs: FileSystem, work: Callable[[], T]) -> T:
-    """Run a long computation beside the loop where there are threads, else right here."""
+    """Run a long computation in a thread if the file system has threads, and otherwise inline."""
     if isinstance(fs, Offloading):
         return await fs.offload(work)
     await trio.lowlevel.checkpoint()
@@ -175,10 +181,10 @@ async def offload(fs: FileSystem, work: Callable[[], T]) -> T:
 
 @runtime_checkable
 class MovableFiles(Protocol):
-    """A file system whose sealed files may leave the disk."""
+    """A file system whose sealed files may be moved off the local disk."""
 
     def reader(self, path: str) -> File:
-        """A handle that follows the file, and does not keep its room on the disk in use."""
+        """Return a handle that follows the file when it moves, and does not pin its disk space."""
         ...
 
 
@@ -188,14 +194,14 @@ async def open_to_read(fs: FileSystem, path: str) -> File:
 
 
 def check_path(path: str) -> str:
-    """Return `path` if it stays inside the root. Raises `ValueError`."""
+    """Return `path` if it stays inside the root, and otherwise raise `ValueError`."""
     if path and any(part in ("", ".", "..") for part in path.split("/")):
         raise ValueError(f"not a path inside the store: {path!r}")
     return path
 
 
 async def file_size(file: File) -> int:
-    """Size of an open file, by doubling and bisection over `pread` (the protocol has no stat)."""
+    """Return the size of an open file, by doubling and bisection with `pread` (the protocol has no stat)."""
     if not await file.pread(0, 1):
         return 0
     low, high = 0, 1  # a byte at `low` exists
@@ -214,7 +220,7 @@ READ_CHUNK_BYTES: Final = 1024 * 1024
 
 
 async def read_whole(fs: FileSystem, path: str, *, limit: int = 1 << 40) -> bytes:
-    """Content of a file. Raises `FileNotFoundError`, and `OSError` (EFBIG) above `limit` bytes."""
+    """Return the content of a file. Raises `FileNotFoundError`, or `OSError` (EFBIG) above `limit` bytes."""
     file = await fs.open(path)
     try:
         parts, at = [], 0
@@ -231,9 +237,10 @@ async def read_whole(fs: FileSystem, path: str, *, limit: int = 1 << 40) -> byte
 
 
 async def write_whole(fs: FileSystem, path: str, parts: Sequence[bytes]) -> None:
-    """Write a new file so that after a crash it is there in full or not at all.
+    """Write a new file atomically: after a crash, it exists either in full or not at all.
 
-    Temporary name, sync, rename, sync of the directory. A half-written `*.tmp` of an earlier crash is overwritten.
+    The steps are: write under a temporary name, sync, rename, sync the directory. A partial `*.tmp` from an earlier
+    crash is overwritten.
     """
     temporary = path + ".tmp"
     file = await fs.open(temporary, create=True)
@@ -248,19 +255,19 @@ async def write_whole(fs: FileSystem, path: str, parts: Sequence[bytes]) -> None
 
 
 async def _close(file: File) -> None:
-    with trio.CancelScope(shield=True):  # waits for the disk at most
+    with trio.CancelScope(shield=True):  # waits only for the disk
         await file.aclose()
 
 
 def _pwrite_all(fd: int, at: int, parts: Sequence[bytes]) -> None:
-    """Write everything or raise. The kernel may take less than asked (a nearly full disk): go on from there."""
+    """Write everything or raise. Short writes, as on a nearly full disk, are continued."""
     for first in range(0, len(parts), IOV_MAX):
         chunk: list[bytes | memoryview] = list(parts[first : first + IOV_MAX])
         left = sum(map(len, chunk))
         while left:
             done = os.pwritev(fd, chunk, at)
             if done <= 0:
-                raise OSError(errno.EIO, "the disk took no byte")
+                raise OSError(errno.EIO, "the write made no progress")
             at += done
             left -= done
             if left:
@@ -276,10 +283,10 @@ _COUNTER_READ_BYTES: Final = 256
 
 
 class PythonDiskThread:
-    """Writes and syncs one open file, job after job. The twin of `DiskThread`, for where there was no compiler.
+    """A thread that writes and syncs one open file, one job at a time. The Python fallback for `DiskThread`.
 
-    It counts the jobs that have ended in `counter`, from `platform.open_counter`. After a failed job with a sync, all
-    later ones fail too, unwritten.
+    It counts completed jobs in `counter`, from `platform.open_counter`. After a job with a sync fails, all later jobs
+    fail without being written.
     """
 
     def __init__(self, fd: int, *counter: int) -> None:
@@ -291,11 +298,11 @@ class PythonDiskThread:
         self._thread.start()
 
     def put(self, at: int, parts: Sequence[bytes], sync: bool) -> None:
-        """Queue a write, with `sync` followed by an fdatasync."""
+        """Queue a write, followed by an fdatasync if `sync` is set."""
         self._jobs.put((at, parts, sync))
 
     def ended(self) -> list[int]:
-        """Of each job that has ended since the last call, in order: the error number, 0 when all went well."""
+        """Return the error number (0 on success) of each job completed since the last call, in order."""
         count, data = 0, None
         with suppress(BlockingIOError):
             while data is None or len(data) == _COUNTER_READ_BYTES:
@@ -304,7 +311,7 @@ class PythonDiskThread:
         return [self._ended.get_nowait() for _ in range(count)]
 
     def stop(self) -> None:
-        """Carry out what is queued and end; blocks until then."""
+        """Finish the queued jobs and stop the thread. Blocks until it has exited."""
         self._jobs.put(None)
         self._thread.join()
 
@@ -333,11 +340,11 @@ except ImportError:
 
 
 class _Writer:
-    """The loop's side of a file's thread: tells whoever began a write how it ended."""
+    """The event loop's side of a file's thread. It reports the result of each write to its caller."""
 
     def __init__(self, fd: int) -> None:
         self.fault: OSError | None = None
-        """Why nothing more can be written: a write with a sync failed."""
+        """The error of a failed write with a sync. Once set, nothing more can be written."""
         self._counter = platform.open_counter()
         self._event = self._counter[0]
         try:
@@ -354,7 +361,7 @@ class _Writer:
         return not self._under_way
 
     def begin(self, at: int, parts: Sequence[bytes], done: Done, *, sync: bool) -> None:
-        """Queue a write; `done` is called in a later pass of the loop."""
+        """Queue a write. `done` is called in a later pass of the event loop."""
         self._thread.put(at, parts, sync)
         self._under_way.append((sync, done))
 
@@ -366,15 +373,15 @@ class _Writer:
             trio.lowlevel.reschedule(task, outcome.Value(None) if error is None else outcome.Error(error))
 
         self.begin(at, parts, done, sync=sync)
-        # Once begun it is finished: the caller may not go on as if nothing had been written.
+        # A started write cannot be cancelled: the caller must not continue as if nothing had been written.
         await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
 
     def stop(self) -> None:
-        """In a thread: wait until the disk has done all that was begun."""
+        """Wait until all started writes are complete. This blocks, so call it in a thread."""
         self._thread.stop()
 
     def close(self) -> None:
-        """In the loop, after `stop`."""
+        """Report the remaining results and close the counter. Call this on the event loop, after `stop`."""
         self._notify()
         self._closed = True
         trio.lowlevel.notify_closing(self._event)
@@ -388,7 +395,7 @@ class _Writer:
         with suppress(trio.ClosedResourceError):
             while not self._closed:
                 await trio.lowlevel.wait_readable(self._event)
-                if self._under_way:  # else the event may be closed already
+                if self._under_way:  # otherwise the event may already be closed
                     self._notify()
 
     def _notify(self) -> None:
@@ -407,14 +414,14 @@ class _RealFile:
         self._limiter = limiter
         self._writer: _Writer | None = None
         self._calls = 0
-        """Trio's threads that may use the descriptor: the last one closes it."""
+        """The number of Trio threads that may be using the descriptor. After `aclose`, the last one closes it."""
         self._closed = False
 
     async def write(self, at: int, parts: Sequence[bytes], *, sync: bool) -> None:
         writer = self._writable()
         if sync or writer.idle:
             await writer.write(at, parts, sync=sync)
-        else:  # it need not wait for the sync that is under way
+        else:  # an unsynced write need not wait for the sync in progress
             await self._in_thread(lambda: _pwrite_all(self._fd, at, parts))
 
     @property
@@ -441,8 +448,8 @@ class _RealFile:
         return await self._in_thread(lambda: _pread_all(self._fd, at, size))
 
     async def sync(self) -> None:
-        # By the file's own thread, like every sync: Linux reports a failed write-back to *one* fdatasync of an open
-        # file, and whoever syncs at the same time, or next, would hear of success.
+        # Every sync runs on the file's own thread. Linux reports a failed writeback to only *one* fdatasync of an open
+        # file, so a concurrent or later sync would report success.
         await self._writable().write(0, (), sync=True)
 
     async def truncate(self, size: int) -> None:
@@ -454,7 +461,7 @@ class _RealFile:
         self._writable()
 
         def allocate() -> bool:
-            with suppress(OSError):  # not on this file system, or not so much: writing finds out
+            with suppress(OSError):  # unsupported, or not enough space, which a write will report
                 if os.fstat(self._fd).st_size == at:
                     return platform.allocate(self._fd, at, size)
             return False
@@ -466,21 +473,21 @@ class _RealFile:
             return
         self._closed = True
         if self._writer is not None:
-            with trio.CancelScope(shield=True):  # waits for the disk only
+            with trio.CancelScope(shield=True):  # waits only for the disk
                 await self._in_thread(self._writer.stop)
             self._writer.close()
         elif not self._calls:
             os.close(self._fd)
 
     def _writable(self) -> _Writer:
-        """The file's own thread, from its first write on. Raises `OSError` when nothing can be written any more."""
+        """Return the file's writer, starting it on first use. Raises `OSError` if the file is closed or has failed."""
         if self._closed:
             raise _closed(self._path)
         if self._writer is None:
             self._writer = _Writer(self._fd)
         fault = self._writer.fault
         if fault is not None:
-            raise OSError(fault.errno, f"{self._path}: an earlier sync failed, which is final: {fault}")
+            raise OSError(fault.errno, f"{self._path} cannot be written because an earlier sync failed: {fault}")
         return self._writer
 
     async def _in_thread(self, call: Callable[[], T]) -> T:
@@ -490,7 +497,7 @@ class _RealFile:
         finally:
             self._calls -= 1
             if self._closed and not self._calls:
-                os.close(self._fd)  # closed meanwhile: the last user takes the descriptor with it, never a reused one
+                os.close(self._fd)  # the last user closes it, so no thread ever uses a reused descriptor
 
 
 def _closed(path: str) -> OSError:
@@ -498,13 +505,13 @@ def _closed(path: str) -> OSError:
 
 
 def _cached(fd: int, at: int, size: int) -> bytes | None:
-    """All of it if the page cache has it, without waiting for the disk: a tenth of what a thread costs."""
+    """Read without blocking if the page cache has all of the range, else return None. Costs a tenth of a thread."""
     if size > PROMPT_READ_BYTES or RWF_NOWAIT is None:
         return None
     data = bytearray(size)
     try:
         return bytes(data) if os.preadv(fd, [data], at, RWF_NOWAIT) == size else None
-    except OSError:  # not in the cache, or a file system that cannot tell
+    except OSError:  # not cached, or the file system does not support the flag
         return None
 
 
@@ -535,7 +542,7 @@ def _make_private_dir(path: Path) -> None:
 
 
 def _restrict(target: int | Path, mode: int) -> None:
-    """Tighten the mode of a file or directory that an older version created. A link may lead to a device."""
+    """Tighten the mode of a file or directory that an older version created. Skip devices reached by a link."""
     with suppress(OSError):  # another user owns it, or the file system has no modes
         found = os.stat(target).st_mode
         if found & 0o077 and (stat.S_ISREG(found) or stat.S_ISDIR(found)):
@@ -543,7 +550,7 @@ def _restrict(target: int | Path, mode: int) -> None:
 
 
 class RealFileSystem:
-    """Files of the operating system under `root`, which must exist. They hold secrets, so they are private."""
+    """The real file system under `root`, which must exist. Files are private, because they hold secrets."""
 
     def __init__(self, root: str | os.PathLike[str], *, limiter: trio.CapacityLimiter | None = None) -> None:
         self.root = Path(root)
@@ -599,9 +606,9 @@ class RealFileSystem:
 
 @asynccontextmanager
 async def open_file_system(root: str | os.PathLike[str]) -> AsyncIterator[RealFileSystem]:
-    """Make `root` if needed and hold its lock file, so that no second process opens the same store.
+    """Create `root` if needed and hold its lock file, so that no other process can open the same store.
 
-    Raises `BlockingIOError` when another process has it.
+    Raises `BlockingIOError` if another process holds the lock.
     """
     path = Path(root)
     await trio.to_thread.run_sync(lambda: path.mkdir(0o700, parents=True, exist_ok=True))
@@ -617,7 +624,7 @@ async def open_file_system(root: str | os.PathLike[str]) -> AsyncIterator[RealFi
 
 
 def pack_column(column: array[int]) -> bytes:
-    """Numbers as all files of the store hold them: big-endian, one after the other."""
+    """Pack numbers in the format of all store files: big-endian, without padding."""
     if sys.byteorder == "little":
         column = column[:]
         column.byteswap()
@@ -625,7 +632,7 @@ def pack_column(column: array[int]) -> bytes:
 
 
 def unpack_column(code: str, data: bytes) -> array[int]:
-    """The numbers again; `code` is the array's."""
+    """Unpack the output of `pack_column`. `code` is the array's type code."""
     column: array[int] = array(code)
     column.frombytes(data)
     if sys.byteorder == "little":

@@ -1,23 +1,24 @@
-"""A disk in memory that can fail in every way a disk fails, on command and repeatably.
+"""An in-memory file system with deterministic fault injection.
 
-Used by tests and by the deterministic simulator: no threads, no clock of its own, and every random choice comes from
-the `random.Random` that is passed in. It passes the same suite as the real file system and keeps, beside what a reader
-sees, what a power cut would leave:
+Tests and the deterministic simulator use it. It has no threads and no clock of its own, and every random choice comes
+from the `random.Random` that is passed in. It passes the same test suite as the real file system. Besides what a reader
+sees, it tracks what would survive a power loss:
 
 - File content: the synced bytes, and the writes and truncations since the last sync, in order. `crash()` applies a
-  random subset of them, each write torn at 512-byte sectors; where two survive, the later one wins.
-- **A failed sync forgets, as Linux does**: what was written since the last sync is marked clean. Readers still see it,
-  `evict()` or `crash()` shows what was there before, and the next sync has nothing to write and reports success.
+  random subset of them, with each write torn at 512-byte sectors. If two overlapping writes survive, the later one
+  wins.
+- **A failed sync loses data, as on Linux**: whatever was written since the last sync is marked clean. Readers still see
+  it, `evict()` or `crash()` reveals the earlier content, and the next sync has nothing to write and reports success.
   (Changes of length belong to the file system's journal and stay pending.)
 - Names: creations, renames and removals since the directory's last sync. `crash()` keeps a prefix of them per
-  directory (journalling file systems do so); a rename between two directories stays atomic.
+  directory, as journalling file systems do. A rename between two directories stays atomic.
 
-Faults are asked for by rules (`DiskFault`): the n-th call of a kind on a matching path fails, stalls, or is the moment
-of a power cut. `capacity` gives ENOSPC after a short write, `lying` lets a sync succeed and do nothing, `flip` rots a
-bit.
+Faults are injected by rules (`DiskFault`): the n-th call of a kind on a matching path fails or stalls. `power_loss_at`
+cuts the power during a given call, `capacity` causes ENOSPC after a short write, `lying` makes syncs succeed without
+effect, and `flip` corrupts bits.
 
-For brokers that users' tests start there is a kind whose zeros take no room: a store fills its files with 16 MiB and
-more ahead of what it writes, and copying them would be most of a broker's start.
+`MemoryDisk` is a variant in which trailing zeros take no memory, for the brokers that users' tests start. A store
+zero-fills its files 16 MiB or more ahead of its writes, and copying those zeros would dominate a broker's startup time.
 """
 
 from __future__ import annotations
@@ -36,14 +37,14 @@ from broker.store.fs import File, check_path
 __all__ = ["SECTOR_BYTES", "DiskFault", "MemoryDisk", "MemoryFileSystem", "PowerLost"]
 
 SECTOR_BYTES: Final = 512
-"""What a disk writes atomically."""
+"""The unit that a disk writes atomically."""
 
 DURABLE_CALLS: Final = frozenset({"write", "sync", "truncate", "create", "rename", "unlink", "mkdir", "sync_dir"})
-"""Calls that change the disk: the points at which a power cut makes a difference."""
+"""The calls that change the disk, and so the points at which a power loss makes a difference."""
 
 
 class PowerLost(OSError):
-    """The machine is off: every call fails until `crash()` has decided what is left."""
+    """The machine has lost power. Every call fails until `crash()` has decided what survives."""
 
     def __init__(self) -> None:
         super().__init__(errno.EIO, "power lost")
@@ -51,16 +52,16 @@ class PowerLost(OSError):
 
 @dataclass(slots=True)
 class DiskFault:
-    """One rule. `kind` is a call name (`write`, `pread`, `sync`, ...) or `*`; `path` a shell pattern."""
+    """A fault rule. `kind` is a call name (`write`, `pread`, `sync`, ...) or `*`, and `path` is a shell pattern."""
 
     kind: str = "*"
     path: str = "*"
     after: int = 0
-    """Matching calls that still go well."""
+    """The number of matching calls that succeed first."""
     times: int = 1 << 60
-    """Matching calls that fail, then the rule is spent."""
+    """The number of matching calls that are affected after that."""
     errno: int = 0
-    """Error to raise; 0: none, the call goes on after the stall."""
+    """The error to raise. With 0, the call continues after the stall."""
     stall_s: float = 0.0
     """Seconds to sleep first."""
     seen: int = 0
@@ -90,7 +91,7 @@ class _Inode:
     synced: bytearray = field(default_factory=bytearray)
     pending: list[_Write | _Truncate] = field(default_factory=list)
     failures: int = 0
-    """Failed syncs. Each open file that was there before is told of one once, whoever opens it later is not."""
+    """The number of failed syncs. Each is reported once to every file open at the time, and not to later opens."""
 
     def settle(self) -> None:
         for change in self.pending:
@@ -98,12 +99,12 @@ class _Inode:
         self.pending.clear()
 
     def forget(self) -> None:
-        """A sync has failed: the bytes written since the last one count as clean and will never be on the disk."""
+        """Simulate a failed sync: the bytes written since the last sync count as clean and never reach the disk."""
         self.pending = [change for change in self.pending if isinstance(change, _Truncate)]
         self.failures += 1
 
     def evict(self) -> None:
-        """Drop what is clean from the cache: readers see the disk again, and what still waits to be written."""
+        """Drop clean pages from the cache. Readers then see the disk's content plus the pending writes."""
         size = len(self.now)
         self.now[:] = self.synced
         for change in self.pending:
@@ -126,7 +127,7 @@ def _apply(content: bytearray, change: _Write | _Truncate) -> None:
 
 @dataclass(slots=True)
 class _NameChange:
-    """`path` becomes `inode` (None: gone); `old` is the source of a rename."""
+    """A change that binds `path` to `inode`, or removes it if None. `old` is the source of a rename."""
 
     path: str
     inode: _Inode | None
@@ -151,7 +152,7 @@ def _parent(path: str) -> str:
 
 
 class MemoryFileSystem:
-    """A file system in memory, with faults on command. `latency_s` is slept by every call (0: a bare checkpoint)."""
+    """An in-memory file system with fault injection. Every call sleeps for `latency_s`, or only checkpoints if 0."""
 
     def __init__(
         self,
@@ -167,14 +168,14 @@ class MemoryFileSystem:
         self.jitter_s = jitter_s
         self.faults: list[DiskFault] = []
         self.lying = False
-        """Syncs succeed and do nothing."""
+        """If set, syncs succeed without effect."""
         self.durable_calls = 0
-        """Calls so far that change the disk."""
+        """The number of calls so far that change the disk."""
         self.power_loss_at = 0
-        """The durable call (counted from 1) in which the power goes; 0: never."""
+        """The durable call (counted from 1) during which power is lost. 0 means never."""
         self.off = False
         self.hands: trio.Nursery | None = None
-        """Carries out writes that are only begun (`PromptFile`), in place of threads; None: none can be begun."""
+        """Runs the writes of `begin_write` (`PromptFile`) in place of threads. If None, files do not support it."""
         self._serial = 0
         self._names: dict[str, _Inode] = {}
         self._dirs: set[str] = {""}
@@ -256,39 +257,39 @@ class MemoryFileSystem:
         await self._call("space", "")
         return max(0, self.capacity - self._used()), self.capacity
 
-    # -- what tests and the simulator do -------------------------------------------------------------------------------
+    # -- fault injection and inspection --------------------------------------------------------------------------------
 
     def fail(
         self, kind: str = "*", path: str = "*", *, after: int = 0, times: int = 1 << 60, error: int = errno.EIO
     ) -> DiskFault:
-        """Let matching calls fail with `error`, the first `after` of them excepted."""
+        """Make matching calls fail with `error`, except for the first `after` of them."""
         fault = DiskFault(kind, path, after, times, error)
         self.faults.append(fault)
         return fault
 
     def stall(self, kind: str, seconds: float, path: str = "*", *, after: int = 0, times: int = 1 << 60) -> DiskFault:
-        """Let matching calls sleep first."""
+        """Make matching calls sleep first."""
         fault = DiskFault(kind, path, after, times, 0, seconds)
         self.faults.append(fault)
         return fault
 
     def heal(self) -> None:
-        """Drop all rules; a failed open file stays failed."""
+        """Remove all fault rules. An open file that has failed stays failed."""
         self.faults.clear()
 
     def flip(self, path: str, at: int, mask: int = 1) -> None:
-        """Rot: change bits of one byte, for readers and for good."""
+        """Corrupt one byte by flipping the bits in `mask`, both in the cache and on the disk."""
         inode = self._names[path]
         inode.now[at] ^= mask
         if at < len(inode.synced):
             inode.synced[at] ^= mask
 
     def content(self, path: str) -> bytes:
-        """What a reader sees."""
+        """Return a file's content as a reader sees it."""
         return bytes(self._names[path].now)
 
     def replace(self, path: str, content: bytes) -> None:
-        """Put other content in place, durably (a stale copy, a file of another node)."""
+        """Durably replace a file's content, for example with a stale copy or another node's file."""
         inode = self._names.get(path)
         if inode is None:
             inode = self._names[path] = self._durable_names[path] = self._inode()
@@ -297,34 +298,35 @@ class MemoryFileSystem:
         inode.pending.clear()
 
     def remove(self, path: str) -> None:
-        """Make a file vanish, durably."""
+        """Durably remove a file."""
         self._names.pop(path, None)
         self._durable_names.pop(path, None)
         self._pending_names = [c for c in self._pending_names if isinstance(c, str) or c.path != path]
 
     def paths(self) -> list[str]:
-        """All files, sorted."""
+        """Return the paths of all files, sorted."""
         return sorted(self._names)
 
     def unsynced(self, path: str) -> bool:
-        """Whether a power cut could change this file."""
+        """Return whether a power loss could change this file."""
         return bool(self._names[path].pending)
 
     def evict(self) -> None:
-        """Drop all clean pages from the cache, as a system short of memory does at any time."""
+        """Drop all clean pages from the cache, as a system under memory pressure may at any time."""
         for inode in self._names.values():
             inode.evict()
 
     def process_died(self) -> None:
-        """Open files are dead; what was written is still in the cache, and not yet on the disk."""
+        """Simulate a process crash. Open files become invalid, and unsynced writes stay in the cache."""
         self._incarnation += 1
         self.off = False
         self.power_loss_at = 0
 
     def crash(self, *, keep: float | None = None) -> None:
-        """Cut the power: open files are dead, and unsynced changes survive by chance.
+        """Simulate a power loss. Open files become invalid, and unsynced changes survive at random.
 
-        `keep` is the share of sectors and names that survive: 0 nothing, 1 everything, None drawn anew for each file.
+        `keep` is the share of sectors and names that survive, from 0 to 1. With None, it is chosen randomly for each
+        file.
         """
         rng = self.rng
         self._incarnation += 1
@@ -353,7 +355,7 @@ class MemoryFileSystem:
         self.off = False
         self.power_loss_at = 0
 
-    # -- inside ------------------------------------------------------------------------------------------------------
+    # -- internals ---------------------------------------------------------------------------------------------------
 
     def _survive(self, content: bytearray, change: _Write | _Truncate, share: float) -> None:
         rng = self.rng
@@ -378,7 +380,7 @@ class MemoryFileSystem:
         self._pending_names.append(change)
 
     def _settle_names(self, directory: str) -> None:
-        """Durable: this directory's changes and, order being kept, everything earlier in the directories it touches."""
+        """Make a directory's changes durable, and to keep their order, all earlier ones in the directories involved."""
         wanted = {directory}
         chosen: list[bool] = []
         for change in reversed(self._pending_names):
@@ -401,7 +403,7 @@ class MemoryFileSystem:
         return sum(len(inode.now) for inode in self._names.values())
 
     async def _call(self, kind: str, path: str) -> None:
-        """The common start of every call: latency, faults, the power."""
+        """Apply latency, fault rules and power loss at the start of a call."""
         await trio.lowlevel.checkpoint_if_cancelled()
         self._alive()
         durable = kind in DURABLE_CALLS
@@ -418,10 +420,10 @@ class MemoryFileSystem:
         if durable:
             self.durable_calls += 1
             if self.durable_calls == self.power_loss_at:
-                self.off = True  # in the middle of this call: its change is left pending, `crash` decides
+                self.off = True  # the call's change stays pending, and `crash` decides its fate
 
     async def _take(self, seconds: float, *, shielded: bool) -> None:
-        """Let a call last so long; what changes the disk is finished once it has begun, as in a thread."""
+        """Sleep for the duration of a call. As in a thread, a call that changes the disk cannot be cancelled."""
         if not seconds:
             await trio.lowlevel.cancel_shielded_checkpoint()
             return
@@ -470,7 +472,7 @@ class _MemoryFile:
         self._fs._alive()
         pending = self._inode.pending
         if pending and isinstance(pending[-1], _Write) and (pending[-1].at, len(pending[-1].data)) == (at, len(data)):
-            pending.pop()  # a file that is never synced must not collect its versions
+            pending.pop()  # a file that is never synced must not accumulate old versions
         self._put(at, data)
 
     async def pread(self, at: int, size: int) -> bytes:
@@ -510,7 +512,7 @@ class _MemoryFile:
         try:
             await self._fs._call("sync", self._path)
         except PowerLost:
-            raise  # `crash` decides what is left
+            raise  # `crash` decides what survives
         except OSError:
             self._inode.forget()
             self._failures = self._inode.failures
@@ -524,11 +526,11 @@ class _MemoryFile:
             self._inode.settle()
 
     def _check(self, *, begun: bool = False) -> None:
-        """A call that has begun is not hurt by `aclose`, as in a thread."""
+        """Raise if the file is closed or has failed. As in a thread, `aclose` does not affect a call in progress."""
         if (self._closed and not begun) or self._incarnation != self._fs._incarnation:
             raise OSError(errno.EBADF, f"{self._path} is closed")
         if self._fault:
-            raise OSError(self._fault, f"{self._path}: an earlier sync failed, which is final")
+            raise OSError(self._fault, f"{self._path} cannot be written because an earlier sync failed")
 
 
 class _PromptMemoryFile(_MemoryFile):
@@ -540,13 +542,13 @@ class _PromptMemoryFile(_MemoryFile):
         self, at: int, parts: Sequence[bytes], done: Callable[[OSError | None], None], *, sync: bool = True
     ) -> None:
         self._check()
-        assert self._fs.hands is not None, "opened with hands"
+        assert self._fs.hands is not None, "begin_write needs a nursery"
         self._fs.hands.start_soon(self._carry_out, at, parts, done, sync)
 
     async def _carry_out(
         self, at: int, parts: Sequence[bytes], done: Callable[[OSError | None], None], sync: bool
     ) -> None:
-        error: OSError | None = OSError(errno.EIO, "nobody is left to write")
+        error: OSError | None = OSError(errno.EIO, "the write was cancelled")
         try:
             await self.write(at, parts, sync=sync)
             error = None
@@ -557,7 +559,7 @@ class _PromptMemoryFile(_MemoryFile):
 
 
 class _Content:
-    """What `_Inode` does with a `bytearray`; zeros at the end are only counted."""
+    """The part of `bytearray` that `_Inode` uses. Trailing zeros are counted but not stored."""
 
     __slots__ = ("_data", "_size")
 
@@ -591,9 +593,9 @@ class _Content:
 
 
 class MemoryDisk(MemoryFileSystem):
-    """See the module docstring."""
+    """A `MemoryFileSystem` in which trailing zeros take no memory."""
 
     def _inode(self) -> _Inode:
         inode = super()._inode()
-        inode.now, inode.synced = _Content(), _Content()  # type: ignore[assignment]  # all that is asked of them
+        inode.now, inode.synced = _Content(), _Content()  # type: ignore[assignment]  # implements what `_Inode` uses
         return inode

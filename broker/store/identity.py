@@ -1,12 +1,12 @@
-"""The identity of a store (cluster, replica group, format), and in which life of the machine it was open last.
+"""The identity of a store (cluster, replica group, format), and the boot of the machine in which it was last open.
 
-**Identity** is written once, when the store is first opened, and compared at every later start. A folder that was
-copied to the wrong node or given to the wrong group is refused before anything in it is read as data.
+The **identity** is written when the store is first opened, and compared at every later start. A directory that was
+copied to the wrong node or assigned to the wrong replica group is rejected before any of its data is read.
 
-**The machine's life** tells whether a stop can have cost what was written but not synced. A process that dies leaves
-its writes to the operating system, a machine that dies takes along what was not synced; the log alone cannot tell the
-two apart. So the store remembers in which life of the machine it was open last, and how far its log was believed then:
-doubt that a power cut left does not go with the next restart of the process.
+The **boot id** shows whether a stop may have lost unsynced writes. After a process crash, the operating system still
+has them, but after a machine crash they are gone. The log alone cannot distinguish the two cases. So the store records
+the boot in which it was last open, and whether its log was trusted then. That way, doubt caused by a power loss
+survives the next process restart.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ __all__ = ["FORMAT", "Belief", "LastIncarnation", "check_identity", "last_incarn
 
 IDENTITY_PATH: Final = "identity"
 FORMAT: Final = 2
-"""Rises when files under the root change in a way that an older version would misread."""
+"""Incremented when the files under the root change in a way that an older version would misread."""
 _WITHOUT_TIER: Final = 1
 """The format of a store that has no tier."""
 
@@ -37,10 +37,10 @@ _LIMIT: Final = 64 * 1024
 
 
 async def check_identity(fs: FileSystem, *, cluster: str, group: str, tiered: bool = False) -> None:
-    """Compare the store with what was configured, or write the file in a new store.
+    """Check that the store matches the configuration, or write the identity file of a new store.
 
-    Raises `StoreRefused` (another cluster or group, a newer format, files in a tier without `tiered`) and `OSError`.
-    A file that is damaged is written anew: the log's own lineage still tells strangers apart.
+    Raises `StoreRefused` (another cluster or replica group, a newer format, or files in a tier without `tiered`) and
+    `OSError`. A corrupt identity file is rewritten, since the log's lineage still detects files of another store.
     """
     try:
         found = _parse(await read_whole(fs, IDENTITY_PATH, limit=_LIMIT))
@@ -48,17 +48,19 @@ async def check_identity(fs: FileSystem, *, cluster: str, group: str, tiered: bo
         found = None
     version, there_cluster, there_group = found or (0, cluster, group)
     if version > FORMAT:
-        raise StoreRefused(f"the store has format {version}, this version reads {FORMAT}: start it with a newer trimq")
+        raise StoreRefused(
+            f"the store has format {version}, but this version of trimq supports {FORMAT}; upgrade trimq"
+        )
     for what, there, here in (("cluster", there_cluster, cluster), ("group", there_group, group)):
         if there != here:
             raise StoreRefused(
-                f"the store belongs to {what} {there!r}, the configuration says {here!r}: "
-                "check storePathRootDir, brokerClusterName and brokerName"
+                f"the store belongs to {what} {there!r}, but the configuration has {here!r}; check "
+                "storePathRootDir, brokerClusterName and brokerName"
             )
     wanted = FORMAT if tiered else _WITHOUT_TIER
     if version != wanted:
         if not tiered and (stubs := await stubs_of(fs)):
-            raise StoreRefused(f"{len(stubs)} of its files lie in a tier: set tierLocation as it was")
+            raise StoreRefused(f"the store has files in a tier ({len(stubs)}); set tierLocation to its previous value")
         await write_whole(fs, IDENTITY_PATH, [_pack(wanted, cluster, group)])
 
 
@@ -80,29 +82,29 @@ BOOT_PATH: Final = "boot"
 
 
 class Belief(Enum):
-    """Does the log hold everything that this replica ever acknowledged?"""
+    """Whether the log is known to hold everything that this replica ever acknowledged."""
 
     WHOLE = ""
     DOUBTED = "doubted"
-    """A stop may have cost it entries, and no leader has shown since what it must hold."""
+    """A stop may have lost entries, and no leader has since shown what the log must hold."""
     ACCEPTED = "accepted"
-    """Perhaps not, and an operator goes on with what there is."""
+    """Entries may be missing, and an operator has chosen to continue without them."""
     PARTED = "parted"
-    """It holds committed entries in whose place the group has others (`LastIncarnation.parted_at` is one of them)."""
+    """The log has committed entries where the replica group has others. `LastIncarnation.parted_at` is one of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class LastIncarnation:
-    """What was noted when the store was open last."""
+    """The state that was recorded when the store was last open."""
 
     same_boot: bool
-    """The machine has not been started anew since. False when nobody knows."""
+    """Whether the machine has not rebooted since. False if unknown."""
     belief: Belief
     parted_at: StoredEntryId | None = None
 
 
 async def last_incarnation(fs: FileSystem, boot_id: str) -> LastIncarnation:
-    """Raises OSError."""
+    """Read the state that was recorded when the store was last open. Raises `OSError`."""
     try:
         noted = (await read_whole(fs, BOOT_PATH)).decode(errors="replace")
     except FileNotFoundError:
@@ -117,6 +119,6 @@ async def last_incarnation(fs: FileSystem, boot_id: str) -> LastIncarnation:
 async def record_incarnation(
     fs: FileSystem, boot_id: str, belief: Belief, parted_at: StoredEntryId | None = None
 ) -> None:
-    """Remember this life for the next start; durable on return. Raises OSError."""
+    """Durably record this boot and the log's state for the next start. Raises `OSError`."""
     entry = f"\n{parted_at.index} {parted_at.term} {parted_at.crc} {parted_at.end}" if parted_at is not None else ""
     await write_whole(fs, BOOT_PATH, [f"{boot_id}\n{belief.value}{entry}".encode()])

@@ -1,4 +1,4 @@
-"""Chooses the sealed files of an index that are merged next. The queue index and the key index share this policy."""
+"""The policy that chooses which sealed index files to merge. The queue index and the key index share it."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ MERGE_FILES: Final = 8
 
 
 def find_mergeable(files: Sequence[tuple[str, int]], moved: Container[str], max_items: int) -> int | None:
-    """The start of the newest run of `MERGE_FILES` files in one size class with at most `max_items` items in total.
+    """Return the start of the newest run of `MERGE_FILES` files in one size class, or None.
 
-    `files` holds the path and item count of each file, oldest first. Files that were `moved` to the tier are skipped.
+    The run may have at most `max_items` items in total. `files` holds the path and item count of each file, oldest
+    first. Files that were `moved` to the tier are skipped.
     """
     classes = [max(count, 1 << 10).bit_length() // 3 for _, count in files]
     for at in range(len(files) - MERGE_FILES, -1, -1):

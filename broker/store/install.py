@@ -1,24 +1,27 @@
-"""Installation, the store's part: exporting the files of a healthy replica, and putting them in place at another.
+"""The store's part of an installation: exporting the files of a healthy replica, and installing them on another.
 
-For a replica whose log entries can no longer mend or reach.
+This is for a replica that can no longer be repaired or caught up with log entries.
 
-The source *exports*: its newest snapshot and all segments up to the durable end at that moment; retention waits while
-somebody reads. The target *stages* them under `install/`, in order per file and resumable, then verifies everything
-that arrived: each segment's header, the chain and every body through all segments, the join to the named last entry,
-the snapshot's checksum and its place in that chain. Only then the **manifest** is written.
+The source *exports* its newest snapshot and all segments up to the durable end at that moment. Retention spares them
+while they are being read. The target *stages* them under `install/`, each file in order, and can resume. It then
+verifies everything that arrived: each segment's header, the chain and every body through all segments, that the log
+ends with the announced last entry, and the snapshot's checksum and its place in the chain. Only then does it write the
+**manifest**.
 
-The manifest is the switch. Before it the old log is the truth and goes on voting; after it the new one is, and the next
-opening of the store (`finish_install`) puts the files in place:
+The manifest is the commit point. Before it, the old log is authoritative and continues to vote. After it, the new log
+is authoritative, and the next opening of the store (`finish_install`) moves the files into place:
 
-1. old segments, side files, snapshots and index files go, except those that an earlier attempt moved in already;
-2. staged files are renamed to where they belong, the directories synced;
-3. the marks are set to the snapshot's entry (committed), the suspect mark stays;
-4. the manifest goes, then what is left of the staging.
+1. The old segments, side files, snapshots and index files are deleted, except for files that an earlier attempt has
+   already moved in.
+2. The staged files are renamed to their destinations, and the directories are synced.
+3. The marks are set to the snapshot's entry, which is committed. The suspect mark is kept.
+4. The manifest is deleted, and then the rest of the staging directory.
 
-Cut at any point before 4, the next opening does all of it again and comes to the same end. The index is rebuilt by
-dispatch or by scanning; it is not shipped.
+After a crash at any point before step 4, the next opening repeats all steps with the same result. The indexes are not
+transferred, but rebuilt by dispatch or by scanning.
 
-A log may be larger than the disk of a replica that has a tier: there, staged segments move on as they arrive.
+The log may be larger than the disk of a replica that has a tier. There, staged segments move to the tier as they
+arrive.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ __all__ = ["Export", "ExportFile", "ExportSource", "Staging", "finish_install", 
 PLAN_PATH: Final = "install/plan"
 MANIFEST_PATH: Final = "install/manifest"
 OWN_DIRS: Final = (LOG_DIR, SIDE_DIR, META_DIR, "queues", "keys")
-"""What an installation replaces, with everything in it."""
+"""The directories whose entire content an installation replaces."""
 
 _NAME = re.compile(rf"(?:{LOG_DIR}|{META_DIR})/[0-9]{{20}}|members")
 _FORMAT: Final = 1
@@ -66,17 +69,17 @@ _U32 = struct.Struct(">I")
 
 @dataclass(frozen=True, slots=True)
 class ExportFile:
-    """`name` is the path under the store's root, `size` what is to be copied of it."""
+    """An exported file. `name` is its path under the store's root, and `size` is the number of bytes to copy."""
 
     name: str
     size: int
 
 
 class ExportSource(Protocol):
-    """What an export needs of the store (`MessageStore` is one)."""
+    """The part of `MessageStore` that an export uses."""
 
     pins: list[int]
-    """Oldest index that each reader still needs: retention spares it."""
+    """The oldest index that each reader still needs. Retention spares it."""
 
     @property
     def fs(self) -> FileSystem: ...
@@ -85,37 +88,37 @@ class ExportSource(Protocol):
     def log(self) -> CommitLog: ...
 
     async def snapshot(self) -> None:
-        """Write a snapshot of now, if there is anything new."""
+        """Write a snapshot of the current state, if it has changed."""
         ...
 
 
 class Export:
-    """Files that do not change while the export is open. Made by `open_export`."""
+    """A set of files that do not change while the export is open. Create it with `open_export`."""
 
     def __init__(self, fs: FileSystem, files: Sequence[ExportFile], lineage: int, last: StoredEntryId) -> None:
         self.files = tuple(files)
         self.lineage = lineage
         self.last = last
-        """The entry with which the exported log ends."""
+        """The last entry of the exported log."""
         self._fs = fs
         self._open: dict[str, File] = {}
         self._sizes = {file.name: file.size for file in files}
 
     async def read(self, name: str, offset: int, size: int) -> bytes:
-        """Bytes `[offset, offset + size)` of a file of the export, as far as it goes. Raises `LookupError`."""
+        """Read `[offset, offset + size)` of an exported file, or up to its end. Raises `LookupError`."""
         end = min(offset + size, self._sizes[name])
         if not 0 <= offset < end:
             return b""
         file = self._open.get(name)
         if file is None:
             file = await (open_to_read(self._fs, name) if name.startswith(LOG_DIR) else self._fs.open(name))
-            if name in self._open:  # another task was faster
+            if name in self._open:  # another task opened it first
                 await file.aclose()
                 file = self._open[name]
             else:
                 self._open[name] = file
         data = await file.pread(offset, end - offset)
-        return data.ljust(end - offset, b"\0")  # a filler's gap may not be grown to its end yet
+        return data.ljust(end - offset, b"\0")  # a filler's gap may not be zero-filled to its end yet
 
     async def aclose(self) -> None:
         while self._open:
@@ -124,20 +127,21 @@ class Export:
 
 @asynccontextmanager
 async def open_export(store: ExportSource) -> AsyncIterator[Export]:
-    """Pin what is there and describe it.
+    """Pin the current snapshot and segments, and yield them as an `Export`.
 
-    Raises `LogUnusable` when this replica is no source (unformed, damaged, or without a snapshot to give).
+    Raises `LogUnusable` if this replica cannot be a source, because it is unformed, damaged or suspect, or has no
+    snapshot.
     """
     log = store.log
     if not log.formed or log.fault is not None or log.suspect:
-        raise LogUnusable("a log that is unformed, damaged or suspect is no source for an installation")
+        raise LogUnusable("an unformed, damaged or suspect log cannot be the source of an installation")
     first = log.first_index
     store.pins.append(first)
     try:
         await store.snapshot()
         names = [name for name in await store.fs.listdir(META_DIR) if len(name) == 20 and name.isdigit()]
         if not names:
-            raise LogUnusable("there is no snapshot to give yet")
+            raise LogUnusable("there is no snapshot to export yet")
         snapshot_path = f"{META_DIR}/{max(names)}"
         content = await read_whole(store.fs, snapshot_path)
         last = log.durable
@@ -148,19 +152,19 @@ async def open_export(store: ExportSource) -> AsyncIterator[Export]:
             files.append(ExportFile(segment_path(base), HEADER_BLOCK_BYTES + min(size, last.end - base)))
             base += size
         export = Export(store.fs, files, log.lineage, last)
-        # Held open from the start: a newer snapshot may remove this one's name at any time.
+        # Open the snapshot now, because a newer snapshot may unlink it at any time.
         await export.read(snapshot_path, 0, 1)
         try:
             yield export
         finally:
-            with trio.CancelScope(shield=True):  # waits for the disk only
+            with trio.CancelScope(shield=True):  # waits only for the disk
                 await export.aclose()
     finally:
         store.pins.remove(first)
 
 
 class Staging:
-    """The target's side. One task uses it."""
+    """The target's side of an installation. Use it from a single task."""
 
     def __init__(self, fs: FileSystem) -> None:
         self._fs = fs
@@ -171,13 +175,13 @@ class Staging:
         self._writing: tuple[str, File] | None = None
 
     async def begin(self, files: Sequence[ExportFile], lineage: int, last: StoredEntryId) -> dict[str, int]:
-        """Start, or go on with what an earlier attempt left of the very same export.
+        """Start staging, or resume an earlier attempt at exactly the same export.
 
-        Returns the bytes that are there already, by name. Raises `StoreError` for names that have no business here.
+        Returns the number of bytes already staged, by name. Raises `StoreError` for an invalid name or size.
         """
         for wanted in files:
             if not _NAME.fullmatch(wanted.name) or wanted.size < 0:
-                raise StoreError(f"an installation cannot bring a file {wanted.name!r} of {wanted.size} bytes")
+                raise StoreError(f"invalid file in an installation: {wanted.name!r} of {wanted.size} bytes")
         await self._fs.mkdir(STAGING_DIR)
         await self._fs.sync_dir("")
         plan = _pack([lineage, list(_fields(last)), [[each.name, each.size] for each in files]])
@@ -205,10 +209,10 @@ class Staging:
         return dict(self._have)
 
     async def write(self, name: str, offset: int, data: bytes) -> None:
-        """The next bytes of a file, in order. Raises `StoreError` for anything else, and `OSError`."""
+        """Write the next bytes of a file. Raises `StoreError` if they are not the next ones, and `OSError`."""
         size = self._files.get(name, -1)
         if offset != self._have.get(name) or offset + len(data) > size:
-            raise StoreError(f"{name}: {len(data)} bytes at {offset} are not what comes next")
+            raise StoreError(f"{name}: unexpected chunk of {len(data)} bytes at offset {offset}")
         if self._writing is None or self._writing[0] != name:
             await self.aclose()
             self._writing = name, await self._fs.open(_staged(name), create=True)
@@ -216,15 +220,15 @@ class Staging:
         self._have[name] = offset + len(data)
         if isinstance(self._fs, TieredFiles) and self._have[name] == size and name.startswith(LOG_DIR):
             later = sum(length for each, length in self._files.items() if each.startswith(LOG_DIR) and each > name)
-            if later > self._fs.config.local_bytes // 2:  # the old log is still here as well
+            if later > self._fs.config.local_bytes // 2:  # the old log is still on the disk too
                 await self.aclose()
                 await self._fs.move(_staged(name), self._lineage)
 
     async def finish(self) -> None:
-        """Verify everything, make it durable, write the manifest: from here on the new log is the truth.
+        """Verify everything, make it durable and write the manifest, which makes the new log authoritative.
 
-        Raises `StoreError` when something does not hold (the staging is dropped then) and `OSError`. Afterwards the
-        store is to be closed and opened again.
+        Raises `StoreError` if verification fails, in which case the staged files are deleted, and `OSError`. After
+        success, the store must be closed and reopened.
         """
         await self.aclose()
         try:
@@ -232,7 +236,8 @@ class Staging:
         except StoreError:
             await clear_staging(self._fs)
             raise
-        # Without the plan the next attempt begins anew: after a failed sync the staged files look whole, and are not.
+        # Delete the plan first, so that a retry starts over: after a failed sync, staged files look complete but are
+        # not.
         await self._fs.unlink(PLAN_PATH)
         await self._fs.sync_dir(STAGING_DIR)
         for name in self._files:
@@ -252,7 +257,7 @@ class Staging:
         await clear_staging(self._fs)
 
     async def aclose(self) -> None:
-        """Close what is open; what was staged stays."""
+        """Close the open file, and keep what was staged."""
         if self._writing is not None:
             file = self._writing[1]
             self._writing = None
@@ -261,11 +266,11 @@ class Staging:
     async def _verify(self) -> Snapshot:
         short = [name for name, size in self._files.items() if self._have[name] != size]
         if short:
-            raise StoreError(f"the installation is not complete: {short[0]}")
+            raise StoreError(f"the installation is incomplete: {short[0]}")
         metas = [name for name in self._files if name.startswith(f"{META_DIR}/")]
         snapshot = Snapshot.unpack(await read_whole(self._fs, _staged(metas[0]))) if len(metas) == 1 else None
         if snapshot is None or snapshot.lineage != self._lineage:
-            raise StoreError("the installation brings no snapshot that can be read")
+            raise StoreError("the installation has no readable snapshot")
         at = snapshot.at
         found_at = False
         last: StoredEntryId | None = None
@@ -277,7 +282,7 @@ class Staging:
                 if header is None or header.lineage != self._lineage or header.base_position != base:
                     raise StoreError(f"{name}: not a segment of this log")
                 if last is not None and header.prev != last:
-                    raise StoreError(f"{name} does not continue the segment before it")
+                    raise StoreError(f"{name} does not continue the previous segment")
                 found_at = found_at or header.prev == at
                 result = await walk(file, header, TermTable(header.base_index - 1, header.prev_term), bodies_from=0)
             finally:
@@ -293,14 +298,15 @@ class Staging:
         if last is None or last != self._last:
             raise StoreError(f"the installed log ends with {last}, not with {self._last}")
         if not found_at:
-            raise StoreError(f"the snapshot at entry {at.index} is not of this log")
+            raise StoreError(f"the snapshot at entry {at.index} does not belong to this log")
         return snapshot
 
 
 async def finish_install(fs: FileSystem) -> bool:
-    """Put an installation in place whose manifest is there. First thing at every opening of a store; True if it did.
+    """Complete an installation whose manifest exists, and return whether there was one.
 
-    Raises `StoreRefused` when the manifest is of a newer format, and `OSError`; then it is to be tried again.
+    Call this at every opening of a store, before the log is read. Raises `StoreRefused` if the manifest has a newer
+    format, and `OSError`, after which the call must be retried.
     """
     if STAGING_DIR not in await fs.listdir(""):
         return False
@@ -308,12 +314,12 @@ async def finish_install(fs: FileSystem) -> bool:
         manifest = _unpack(await read_whole(fs, MANIFEST_PATH))
     except FileNotFoundError:
         return False
-    if manifest is None:  # written whole or not at all, so this is rot; the old log is still there
+    if manifest is None:  # written atomically, so this is corruption; the old log still exists
         await fs.unlink(MANIFEST_PATH)
         return False
     lineage, _, at, names = manifest
     staged = set(await fs.listdir(STAGING_DIR))
-    with trio.CancelScope(shield=True):  # waits for the disk only
+    with trio.CancelScope(shield=True):  # waits only for the disk
         for directory in OWN_DIRS:
             await fs.mkdir(directory)
         await fs.sync_dir("")
@@ -365,7 +371,7 @@ async def clear_staging(fs: FileSystem) -> None:
 
 
 def _staged(name: str) -> str:
-    """Where a file waits."""
+    """Return the staging path of a file."""
     return f"{STAGING_DIR}/{name.replace('/', '@')}"
 
 
@@ -379,13 +385,13 @@ def _pack(value: list[object]) -> bytes:
 
 
 def _unpack(data: bytes) -> tuple[int, list[int], list[int], list[str]] | None:
-    """The manifest. None when it is damaged."""
+    """Parse the manifest. Return None if it is corrupt."""
     if len(data) < 5 or _U32.unpack(data[:4])[0] != crc32(data[4:]):
         return None
     version, *fields = cbor2.loads(data[4:])
     if version != _FORMAT:
         raise StoreRefused(
-            f"an installation of format {version} waits, this version reads {_FORMAT}: use a newer trimq"
+            f"a pending installation has format {version}, but this version of trimq supports {_FORMAT}; upgrade trimq"
         )
     lineage, last, at, names = fields
     return lineage, last, at, names

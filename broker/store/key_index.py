@@ -1,14 +1,16 @@
-"""The key index: from a message's unique id or business key to its position, over the whole retention.
+"""The key index, which maps a message's unique id or business key to its position, for the whole retention period.
 
-An entry is (hash, store time, position): the CRC32 of the key, seeded by the topic's id. Hashes collide; callers
-compare the real keys. What is new lies in three flat arrays in the order of arrival, beside a sorted copy of the
-hashes of each block of them, so that a look-up costs the same whatever came lately; each snapshot seals it into one
-file sorted by hash (`keys/<first>-<last>`, named by the log entries it covers), in which a look-up is a bisection
-over a sparse fence kept in memory and one read. No file per topic, nothing per message but 16 bytes.
+An index entry is (hash, store time, position). The hash is the CRC32 of the key, seeded with the topic's id. Hashes
+collide, so callers compare the real keys. New entries are kept in three flat arrays in order of arrival, with a sorted
+copy of the hashes of each block, so that the cost of a lookup does not depend on recent traffic. Each snapshot seals
+them into one file sorted by hash (`keys/<first>-<last>`, named after the log entries that it covers). A lookup in such
+a file is a bisection over a sparse in-memory index (the *fence*), plus one read. There is no file per topic, and each
+key takes 16 bytes.
 
-`index_values` takes from a message's properties what the indexes need: the tag, the unique id, the business keys. It
-agrees with `trimq.message.properties.get` on every string (a test says so for arbitrary bytes) and costs a third of
-three calls of it: one plain search per name, and the careful way only where a name shows up in an odd place.
+`index_values` extracts the properties that the indexes need: the tag, the unique id and the business keys. It agrees
+with `trimq.message.properties.get` on every input, which a test checks with arbitrary bytes, and costs a third as much
+as three calls of it. It does one plain search per name, and falls back to `get` only if a name occurs in an unusual
+place.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ __all__ = ["KEY_DIR", "TIMER_TOPIC", "KeyIndex", "KeySealing", "due_time", "inde
 
 
 TIMER_TOPIC = b"rmq_sys_wheel_timer"
-"""Its units carry the due time, in milliseconds, where those of other topics carry the code of the tag."""
+"""The timer topic. Its units store the due time in milliseconds, where other topics store the tag code."""
 
 KEY_DIR: Final = "keys"
 _MAGIC: Final = 0x5451_4B59  # TQKY
@@ -44,22 +46,22 @@ _ENTRY = struct.Struct(">IIQ")
 MERGE_ENTRIES_MAX: Final = 1 << 20
 """The limit for a merged file, because merging happens in memory."""
 _BLOCK_ENTRIES: Final = 2048
-"""New keys that share one sorted copy of their hashes. The last ones, fewer than so many, are looked through."""
+"""The number of new keys that share one sorted copy of their hashes. The last, partial block is scanned."""
 _FENCE_ENTRIES: Final = 512
-"""One hash in memory per so many entries: the unit of reading and checking, 8 KiB."""
+"""One hash is kept in memory per this many entries. It is also the unit of reads and checksums: 8 KiB."""
 _BASE: Final = _HEAD.size + 4
 _SPREAD: Final = 0x9E3779B1
-"""Two to the 32 over the golden ratio."""
+"""2**32 divided by the golden ratio."""
 
 
 def due_time(raw: bytes) -> int:
-    """When a message of the timer topic is due: its TIMER_OUT_MS; 0 when it has none."""
+    """Return the due time (TIMER_OUT_MS) of a message of the timer topic, or 0 if it has none."""
     text = get(raw, b"TIMER_OUT_MS")
     return int(text) if text is not None and text.isdigit() and len(text) <= 18 else 0
 
 
 def index_values(raw: bytes) -> tuple[bytes | None, bytes | None, bytes | None]:
-    """TAGS, UNIQ_KEY and KEYS of a property string; None (or empty) for what is not there."""
+    """Return TAGS, UNIQ_KEY and KEYS from a property string. A missing value is None or empty."""
     tag = uniq = words = None
     at = raw.find(b"TAGS\x01")
     if at >= 0:
@@ -86,22 +88,22 @@ def index_values(raw: bytes) -> tuple[bytes | None, bytes | None, bytes | None]:
 
 
 def key_seed(tid: int) -> int:
-    """What the hash of a topic's keys starts from.
+    """Return the hash seed for a topic's keys.
 
-    The id is spread over all bits first: a CRC's seed meets the key's first bytes by exclusive or, so small seeds would
-    make one topic's key systematically collide with another's.
+    The id is first spread over all bits. A CRC's seed is XORed with the key's first bytes, so small seeds would make
+    the keys of different topics collide systematically.
     """
     return tid * _SPREAD & 0xFFFFFFFF
 
 
 def key_hash(tid: int, key: bytes) -> int:
-    """What a key of a topic is filed under."""
+    """Return the hash under which a topic's key is indexed."""
     return crc32(key, tid * _SPREAD & 0xFFFFFFFF)
 
 
 @dataclass(frozen=True, slots=True)
 class KeySealing:
-    """A flat copy of what a snapshot seals."""
+    """A flat copy of the keys that a snapshot seals."""
 
     first: int
     last: int
@@ -111,7 +113,7 @@ class KeySealing:
 
 
 class _Recent:
-    """Keys that are in no file yet, in the order of arrival."""
+    """Keys that are not in a file yet, in order of arrival."""
 
     __slots__ = ("_sorted", "hashes", "positions", "seconds")
 
@@ -128,7 +130,7 @@ class _Recent:
             self._sorted.append(sorted_hashes(self.hashes[at : at + _BLOCK_ENTRIES]))
 
     def lookup(self, wanted: int, begin: int, end: int) -> list[int]:
-        """Positions, newest first."""
+        """Return the matching positions, newest first."""
         found = self._scan(len(self._sorted), wanted, begin, end)
         for block in range(len(self._sorted) - 1, -1, -1):
             ordered = self._sorted[block]
@@ -138,7 +140,7 @@ class _Recent:
         return found
 
     def _scan(self, block: int, wanted: int, begin: int, end: int) -> list[int]:
-        """`array.index` walks at C speed."""
+        """Return the matching positions in one block, newest first. `array.index` scans at C speed."""
         found: list[int] = []
         at, stop = block * _BLOCK_ENTRIES, (block + 1) * _BLOCK_ENTRIES
         while True:
@@ -174,28 +176,29 @@ class KeyIndex:
         self._sealed: list[_Sealed] = []
         self._sealed_to = 0
         self.moved: Container[str] = ()
-        """Files that lie in a tier. They are not merged: a snapshot must not need the tier."""
+        """Files that are in a tier. They are not merged, because a snapshot must not depend on the tier."""
 
     def files(self) -> Iterator[IndexFile]:
-        """The sealed files, oldest first."""
+        """Yield the sealed files, oldest first."""
         for each in self._sealed:
             tail = len(each.crcs) * 8
             yield IndexFile(each.path, each.last, _BASE + each.count * _ENTRY.size + tail, (_BASE, tail))
 
     def put(self, tid: int, key: bytes, store_ms: int, position: int) -> None:
-        """File one key of one record."""
+        """Index one key of one record."""
         self._recent.extend((key_hash(tid, key),), (store_ms // 1000 & 0xFFFFFFFF,), (position,))
 
     def extend(self, hashes: Sequence[int], seconds: Sequence[int], positions: Sequence[int]) -> None:
-        """File the keys of one entry, hashed by `key_hash`. Three columns of equal length."""
+        """Index the keys of one entry, given as three columns of equal length and hashed by `key_hash`."""
         self._recent.extend(hashes, seconds, positions)
 
     async def lookup(
         self, tid: int, key: bytes, begin_ms: int, end_ms: int, limit: int, before: int = 1 << 64
     ) -> list[int]:
-        """Log positions of records that may have the key, newest first, stored within [begin, end] (to the second).
+        """Return the positions of records that may have the key, newest first. The caller compares the real keys.
 
-        Only positions below `before` count. The caller compares the real keys. Raises `IndexDamaged`, `OSError`.
+        Only records stored within [`begin_ms`, `end_ms`], to the second, and at positions below `before` are returned.
+        Raises `IndexDamaged` or `OSError`.
         """
         wanted = key_hash(tid, key)
         begin, end = max(0, begin_ms // 1000), min(max(end_ms, 0) // 1000, 0xFFFFFFFF)
@@ -215,7 +218,7 @@ class KeyIndex:
                         ]
             except FileNotFoundError:
                 if files == self._sealed:
-                    raise  # else one was merged or removed while we were reaching for it
+                    raise  # otherwise a file was merged or removed during the lookup
             else:
                 return found[:limit]
 
@@ -232,16 +235,16 @@ class KeyIndex:
     # -- sealing, recovery, retention ------------------------------------------------------------------------------
 
     def freeze(self, last: int) -> KeySealing:
-        """Set apart what came since the last sealing; it stays readable while it is being written."""
+        """Set aside the keys added since the last sealing. They stay readable while they are being written."""
         recent, self._recent = self._recent, _Recent()
-        if self._sealing is not None:  # the last sealing failed: take it along
+        if self._sealing is not None:  # the last sealing failed, so include its keys
             self._sealing.extend(recent.hashes, recent.seconds, recent.positions)
             recent = self._sealing
         self._sealing = recent
         return KeySealing(self._sealed_to + 1, last, recent.hashes, recent.seconds, recent.positions)
 
     async def seal(self, sealing: KeySealing, lineage: int) -> None:
-        """Write a frozen copy durably, also when there is nothing in it: the files tile the log without a gap."""
+        """Write a frozen copy durably, even if it is empty, so that the files cover the log without gaps."""
         self._sealed.append(await self._write(sealing, lineage))
         self._sealed_to = sealing.last
         self._sealing = None
@@ -254,7 +257,7 @@ class KeyIndex:
         return sealed
 
     async def _merge(self, lineage: int) -> None:
-        """Merge neighbours of one size class while there are enough of them: few files, however often it snapshots."""
+        """Merge adjacent files of one size class while there are enough, so that frequent snapshots leave few files."""
         while (at := self._mergeable()) is not None:
             pieces = self._sealed[at : at + MERGE_FILES]
             columns = KeySealing(pieces[0].first, pieces[-1].last, array("I"), array("I"), array("Q"))
@@ -262,7 +265,7 @@ class KeyIndex:
                 for piece in pieces:
                     await self._read_into(piece, columns)
             except IndexDamaged:
-                return  # the next look-up there finds the damage, and the file is rebuilt then
+                return  # the next lookup there finds the damage and rebuilds the file
             merged = await self._write(columns, lineage)
             self._sealed[at : at + MERGE_FILES] = [merged]
             for piece in pieces:
@@ -292,9 +295,9 @@ class KeyIndex:
         return data
 
     async def restore(self, index: int, lineage: int, *, first_index: int = 1) -> None:
-        """Open the sealed files up to a snapshot at `index`, remove those after it and those merged into wider ones.
+        """Open the sealed files up to a snapshot at `index`. Remove later files, and those merged into wider ones.
 
-        Raises `IndexDamaged`, also when the files do not cover everything from `first_index` on.
+        Raises `IndexDamaged` if a file is corrupt, or if the files do not cover everything from `first_index`.
         """
         await self.clear(keep_to=index)
         self._sealed_to = index
@@ -310,7 +313,7 @@ class KeyIndex:
             self._sealed.append(await self._open(path, first, last, lineage))
             covered = last
         if covered != index:
-            raise IndexDamaged(KEY_DIR, f"the keys of entries from {covered + 1} on are missing")
+            raise IndexDamaged(KEY_DIR, f"the keys from entry {covered + 1} onward are missing")
 
     async def _open(self, path: str, first: int, last: int, lineage: int) -> _Sealed:
         file = await self._fs.open(path)
@@ -320,9 +323,11 @@ class KeyIndex:
                 raise IndexDamaged(path, "bad header")
             magic, version, tag, low, high, count, oldest, newest, crc = _HEAD.unpack(raw[:-4])
             if magic != _MAGIC or (low, high) != (first, last):
-                raise IndexDamaged(path, "header of another file")
+                raise IndexDamaged(path, "the header belongs to another file")
             if version != _VERSION:
-                raise StoreRefused(f"{path} has format {version}, this version reads {_VERSION}: use a newer trimq")
+                raise StoreRefused(
+                    f"{path} has format {version}, but this version of trimq supports {_VERSION}; upgrade trimq"
+                )
             if tag != lineage:
                 raise StoreRefused(f"{path} belongs to another log (lineage {tag:08x}, not {lineage:08x})")
             blocks = -(-count // _FENCE_ENTRIES)
@@ -337,7 +342,7 @@ class KeyIndex:
         )
 
     async def clear(self, *, keep_to: int = 0) -> None:
-        """Forget everything, and delete sealed files that reach beyond entry `keep_to`."""
+        """Clear the in-memory state, and delete the sealed files that extend past entry `keep_to`."""
         self._recent = _Recent()
         self._sealing, self._sealed, self._sealed_to = None, [], 0
         await self._fs.mkdir(KEY_DIR)
@@ -349,25 +354,25 @@ class KeyIndex:
         await self._fs.sync_dir(KEY_DIR)
 
     def finish_rebuilt(self, index: int) -> None:
-        """Everything up to entry `index` is in sealed files."""
+        """Record that everything up to entry `index` is in sealed files."""
         self._sealed_to = index
 
     async def replace(self, path: str, sealing: KeySealing, lineage: int) -> None:
-        """Put a file that was damaged in place again."""
+        """Replace a damaged file with a rebuilt one."""
         at = next((i for i, sealed in enumerate(self._sealed) if sealed.path == path), None)
         if at is None:
             return
         self._sealed[at] = await self._write(sealing, lineage)
 
     async def forget_below(self, first_index: int) -> None:
-        """Retention: drop files whose entries are all gone."""
+        """Delete the files whose log entries were all removed by retention."""
         for sealed in [sealed for sealed in self._sealed if sealed.last < first_index]:
             self._sealed.remove(sealed)
             await self._fs.unlink(sealed.path)
 
 
 def _pack(path: str, sealing: KeySealing, lineage: int) -> tuple[list[bytes], _Sealed]:
-    """The parts of a file, and what is kept of it in memory. Long: runs in a worker."""
+    """Return the parts of a file and its in-memory summary. This is slow, so it runs in a worker."""
     data = sorted_entries(sealing.hashes, sealing.seconds, sealing.positions)
     count = len(sealing.hashes)
     fence, crcs = array("I"), array("I")
@@ -386,15 +391,15 @@ def _pack(path: str, sealing: KeySealing, lineage: int) -> tuple[list[bytes], _S
 
 
 def sort_hashes_plainly(hashes: array[int]) -> array[int]:
-    """An ascending copy."""
+    """Return a sorted copy."""
     return array("I", sorted(hashes))
 
 
 def sort_entries_plainly(hashes: array[int], seconds: array[int], positions: array[int]) -> bytes:
-    """All entries by hash, then time and position, packed.
+    """Sort all entries by hash, time and position, and pack them.
 
-    An entry is one integer until it is bytes: nothing sorts and packs faster here. In small portions, since a sort does
-    not let go of the interpreter, and others have beats to send meanwhile.
+    Each entry is a single integer until it is packed, which is the fastest way to sort and pack in Python. The sort is
+    done in small portions, because it holds the GIL and the event loop must keep sending heartbeats.
     """
     portions: list[list[int]] = [[] for _ in range(256)]
     for h, second, position in zip(hashes, seconds, positions, strict=True):

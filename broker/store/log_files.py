@@ -1,14 +1,14 @@
-"""The log's file handles, and the background work on its files that is kept off the hot path.
+"""The log's file handles, and the background work that keeps file management off the hot path.
 
-One background task (`keep`) does, one piece at a time:
+One background task (`keep`) does the following, one step at a time:
 
-1. grow the file that is written to, in synced strips of zeros (written, or only allocated) ahead of the writer;
-2. prepare the next segment's file once the present one is grown to its end, so that a roll-over costs nothing;
-3. bring sealed segments to their full size and write their side files.
+1. Grow the active file ahead of the writer, in synced strips of zeros (written, or only allocated).
+2. Prepare the next segment's file once the active one has its full size, so that rolling over costs nothing.
+3. Grow sealed segments to their full size and write their side files.
 
-It writes through handles of its own: Linux reports a failed write-back once per open file, and a strip's fsync must
-never swallow the error that the writer's fsync should have seen. A full disk is not the end of the log: strips are
-tried again each second, and only appends that need more room than there is are refused (`NoSpace`).
+The task writes through its own handles. Linux reports a failed writeback once per open file, and a strip's fsync must
+never consume the error that the writer's fsync should see. A full disk is not fatal: growing is retried every second,
+and only appends that need more space than is allocated are rejected (`NoSpace`).
 """
 
 from __future__ import annotations
@@ -27,19 +27,22 @@ __all__ = ["STRIP_BYTES", "LogFiles", "grow_file"]
 
 STRIP_BYTES: Final = 16 * 1024 * 1024
 CHUNK_BYTES: Final = 1024 * 1024
-"""Zeros per sync: what a hot fdatasync of the same file may have to wait for at most."""
+"""Zeros written per sync. This bounds what the writer's fdatasync of the same file may have to wait for."""
 
 LARGE_ENTRY_BYTES: Final = 32 * 1024
-"""While entries are so large, strips are only allocated. Written zeros spare each later sync a commit of the file
-system's journal, which pays for small entries; they also double what the disk has to write."""
+"""While entries are at least this large on average, strips are only allocated, not written.
+
+Writing the zeros saves each later sync a commit of the file system's journal, which pays off for small entries. But it
+also doubles the amount that the disk must write.
+"""
 SCANNED_MAX: Final = 32
-"""The newest entries, whose mean size counts."""
+"""The number of recent entries over which that average is taken."""
 
 HANDLES_MAX: Final = 64
-"""Open read handles of older segments."""
+"""The maximum number of open read handles."""
 
 RETRY_S: Final = 1.0
-"""Between attempts to grow on a full disk."""
+"""The interval between attempts to grow on a full disk."""
 
 _ZEROS: Final = bytes(CHUNK_BYTES)
 _FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
@@ -58,7 +61,7 @@ async def grow_file(file: File, start: int, end: int, progress: Callable[[int], 
 
 
 class LogFiles:
-    """Handles of one log. `segments` is the log's own list, oldest first."""
+    """The file handles of one log. `segments` is the log's own list, oldest first."""
 
     def __init__(
         self,
@@ -72,10 +75,12 @@ class LogFiles:
         self.segments = segments
         self.segment_bytes = 0
         self.layout = trio.Lock()
-        """Held while files come, go or change their length."""
+        """Held while files are created, deleted or resized."""
         self.strip_bytes = strip_bytes
         self.prepared: Segment | None = None
-        """The next segment's file: zeros, header block included. Its `header` is that of the present one."""
+        """The next segment's file, all zeros including the header block. Its `header` is still that of the active
+        segment.
+        """
         self.prepared_base = -1
         self.no_space = False
         self._pack = pack
@@ -83,7 +88,7 @@ class LogFiles:
         self._readers: dict[int, File] = {}
         self._writer: File | None = None
         self.prompt_writers: dict[int, PromptFile] = {}
-        """The writer by its segment, when it is open and takes writes without a task."""
+        """Segment base → the writer, if it is open and supports `begin_write`."""
         self._writer_base = -1
         self._opening = trio.Lock()
         self._wake = trio.Event()
@@ -92,15 +97,15 @@ class LogFiles:
         self._failed: OSError | None = None
 
     def configure(self, segment_bytes: int) -> None:
-        """The log is formed, or was opened formed."""
+        """Set the segment size, when the log is formed or a formed log is opened."""
         self.segment_bytes = segment_bytes
 
     async def reader(self, base: int) -> File:
-        """A handle for reading; the least recently used is closed when there are too many."""
+        """Return a read handle. If there are too many, the least recently used is closed."""
         file = self._readers.pop(base, None)
         if file is None:
             file = await open_to_read(self.fs, segment_path(base))
-            if base in self._readers:  # another task was faster
+            if base in self._readers:  # another task opened it first
                 await file.aclose()
                 file = self._readers.pop(base)
         self._readers[base] = file
@@ -109,7 +114,7 @@ class LogFiles:
         return file
 
     async def writer(self, base: int) -> File:
-        """The handle through which the log is written: one at a time, also when a flush asks beside the writer."""
+        """Return the log's write handle. There is only ever one, even if a flush runs concurrently with a write."""
         if self._writer is None or self._writer_base != base:
             async with self._opening:
                 if self._writer is None or self._writer_base != base:
@@ -125,35 +130,35 @@ class LogFiles:
             await file.aclose()
 
     async def forget(self, base: int) -> None:
-        """Close what is open of a segment that goes."""
+        """Close the handles of a segment that is about to be removed or truncated."""
         if base in self._readers:
             await self._readers.pop(base).aclose()
         if base == self._writer_base:
             await self.close_writer()
 
     async def aclose(self) -> None:
-        with trio.CancelScope(shield=True):  # waits for the disk only
+        with trio.CancelScope(shield=True):  # waits only for the disk
             await self.close_writer()
             while self._readers:
                 await self._readers.popitem()[1].aclose()
 
-    # -- room ahead of the writer --------------------------------------------------------------------------------------
+    # -- preallocation -------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Something changed that may mean work for `keep`."""
+        """Wake `keep`, because there may be new work."""
         if self._quiet.is_set():
             self._quiet = trio.Event()
         self._wake.set()
 
     async def quiet(self) -> None:
-        """Wait until `keep` has nothing left to do. Raises the `OSError` that ended it."""
+        """Wait until `keep` is idle. If it has failed, raise its `OSError`."""
         if self._failed is None:
             await self._quiet.wait()
         if self._failed is not None:
             raise self._failed
 
     def short(self, segment: Segment) -> bool:
-        """Whether the writer has come so close to the end of the zeros that more should be made."""
+        """Return whether the writer is close enough to the end of the zeros that the file should grow."""
         return (
             segment.grown < self.segment_bytes
             and segment.grown - segment.end < min(self.strip_bytes, self.segment_bytes) // 2
@@ -185,7 +190,7 @@ class LogFiles:
         self._grown = trio.Event()
 
     async def keep(self, failed: Callable[[OSError], None]) -> None:
-        """The background task. A disk error other than "full" goes to `failed` and ends it."""
+        """Run the background work. A disk error other than a full disk is passed to `failed` and ends the task."""
         while True:
             try:
                 async with self.layout:
@@ -211,7 +216,7 @@ class LogFiles:
 
     def _next_work(self) -> Callable[[], Awaitable[None]] | None:
         if not self.segments or not self._usable():
-            return None  # a damaged log's newest good segment is not its last: nothing may be touched
+            return None  # touch nothing: a damaged log's newest good segment is not its last
         active = self.segments[-1]
         if self.short(active):
             return lambda: self._grow(active, min(active.grown + self.strip_bytes, self.segment_bytes))
@@ -250,7 +255,7 @@ class LogFiles:
     async def _prepare(self, base: int) -> None:
         path = segment_path(base)
         if path.rpartition("/")[2] in await self.fs.listdir(LOG_DIR):
-            raise OSError(errno.EEXIST, f"{path} is there already, and not as a segment of this log")
+            raise OSError(errno.EEXIST, f"{path} already exists, but is not a segment of this log")
         file = await self.fs.open(path + ".new", create=True)
         try:
             await file.truncate(0)
@@ -260,7 +265,7 @@ class LogFiles:
         finally:
             with trio.CancelScope(shield=True):
                 await file.aclose()
-        with trio.CancelScope(shield=True):  # waits for the disk only; a name that nobody knows of would be in the way
+        with trio.CancelScope(shield=True):  # waits only for the disk; an untracked file would block the next attempt
             await self.fs.rename(path + ".new", path)
             await self.fs.sync_dir(LOG_DIR)
             self.prepared = Segment(self.segments[-1].header, grown=first)
@@ -268,7 +273,7 @@ class LogFiles:
         self._notify()
 
     async def drop_prepared(self) -> None:
-        """Remove the file that was made ahead (the log was cut back before it)."""
+        """Remove the prepared file, because the log was truncated before it."""
         if self.prepared is not None:
             self.prepared = None
             await self.fs.unlink(segment_path(self.prepared_base))
@@ -280,7 +285,7 @@ class LogFiles:
         segment.sided = True
 
     async def drop_side(self, segment: Segment) -> None:
-        """Remove a side file durably: its segment is going to change."""
+        """Durably remove a side file, because its segment is about to change."""
         try:
             await self.fs.unlink(side_path(segment.base_position))
         except FileNotFoundError:

@@ -1,7 +1,7 @@
-"""The read side of the CommitLog: look-ups by index and position, cached and verified reads, and finding damage.
+"""The read side of the CommitLog: lookups by index and position, cached and verified reads, and damage detection.
 
-A wrong checksum, or an entry that belongs elsewhere, raises `EntryDamaged` and sets `fault`. Any number of tasks may
-read at once; `generation` tells a reader that the log was truncated or repaired while it waited for the disk.
+A checksum mismatch, or an entry that belongs elsewhere, raises `EntryDamaged` and sets `fault`. Any number of tasks may
+read at once. `generation` lets a reader detect that the log was truncated or repaired while it waited for the disk.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 READ_AHEAD_BYTES: Final = 256 * 1024
 CHECK_BYTES: Final = 1024 * 1024
-"""Read at once when a segment is checked."""
+"""The read size for checking a segment."""
 RUN_BYTES: Final = 16 * 1024 * 1024
 """A longer run of damaged entries is repaired in parts, since the repair holds them in memory."""
 
@@ -47,15 +47,15 @@ class SegmentInfo:
     base_position: int
     end_position: int
     finished: bool
-    """Its file has its full size, and its side file is written."""
+    """Whether its file has its full size and its side file is written."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogFault:
-    """Why the log takes no writes. Either kind forbids voting, campaigning and acknowledging."""
+    """The reason why the log rejects writes. Either kind forbids voting, campaigning and acknowledging."""
 
     kind: str
-    """`impaired` (a disk error; reopen the store) or `damaged` (see `damage`; repair or install)."""
+    """`impaired` (a disk error: reopen the store) or `damaged` (see `damage`: repair or install)."""
     detail: str
     damage: Damage | None = None
 
@@ -65,15 +65,15 @@ class CommitLogReader:
 
     def __init__(self, fs: FileSystem, *, recent_bytes: int, cold_bytes: int, strip_bytes: int) -> None:
         self.lineage = 0
-        """32-bit tag; 0 while unformed."""
+        """The 32-bit lineage tag, or 0 while the log is unformed."""
         self.segment_bytes = 0
         self.terms = TermTable()
         self.last: StoredEntryId = START
-        """Newest entry that is written; on the disk, unless it was appended with `sync=False`."""
+        """The newest written entry. It is durable unless it was appended with `sync=False`."""
         self.durable: StoredEntryId = START
-        """Newest entry that is surely on the disk, with everything before it."""
+        """The newest entry that is known to be durable, along with everything before it."""
         self.generation = 0
-        """Rises with every truncation and repair."""
+        """Incremented by every truncation and repair."""
         self._segments: list[Segment] = []
         self._bases: list[int] = []
         self._base_positions: list[int] = []
@@ -82,23 +82,23 @@ class CommitLogReader:
         self._cold = ColdCache(cold_bytes)
         self._files = LogFiles(fs, self._segments, self._pack_side, lambda: self.fault is None, strip_bytes)
         self._loading: dict[int, trio.Event] = {}
-        """Entries that a task reads from the disk at the moment."""
+        """The entries that a task is currently reading from disk."""
         self.fault: LogFault | None = None
         self.on_fault: Callable[[LogFault], None] | None = None
         """Called when `fault` is set. Must not raise."""
         self._unchecked: dict[int, int] = {}
-        """Segments in which damage was found, by base position, and the entry from which on they are to be checked."""
+        """Base position of each segment in which damage was found → the index from which it still has to be checked."""
 
-    # -- what is known without a disk ---------------------------------------------------------------------------------
+    # -- in-memory lookups --------------------------------------------------------------------------------------------
 
     @property
     def formed(self) -> bool:
-        """Whether this log belongs to a lineage. An unformed replica neither votes nor counts."""
+        """Whether this log belongs to a lineage. An unformed replica neither votes nor counts toward a quorum."""
         return bool(self._segments)
 
     @property
     def first_index(self) -> int:
-        """Oldest entry that is stored; `last.index + 1` when there is none."""
+        """The index of the oldest stored entry, or `last.index + 1` if there is none."""
         return self._bases[0] if self._bases else 1
 
     @property
@@ -111,7 +111,7 @@ class CommitLogReader:
         return self._segments[0].header.prev if self._segments else START
 
     def entry_id(self, index: int) -> StoredEntryId | None:
-        """Identity of a stored entry or of the one before the first; None outside `[first - 1, last]`."""
+        """Return the id of an entry, or None if `index` is outside `[first - 1, last]`."""
         last = self.last
         if index == last.index:
             return last
@@ -125,30 +125,30 @@ class CommitLogReader:
         )
 
     def term_of(self, index: int) -> int | None:
-        """Term of a stored entry or of the one before the first; None outside `[first - 1, last]`."""
+        """Return the term of an entry, or None if `index` is outside `[first - 1, last]`."""
         if not self.first_index - 1 <= index <= self.last.index:
             return None
         return self.terms.term_of(index)
 
     def last_index_of_term(self, term: int) -> int:
-        """Largest stored index whose term is at most `term`, `first - 1` when there is none."""
+        """Return the highest stored index whose term is at most `term`, or `first - 1` if there is none."""
         return self.terms.last_index_of_term(term, self.last.index)
 
     def position_of(self, index: int) -> int:
-        """Start of a stored entry. Raises `LookupError`."""
+        """Return the start position of a stored entry. Raises `LookupError`."""
         if not self.first_index <= index <= self.last.index:
             raise LookupError(f"entry {index} is not in the log [{self.first_index}, {self.last.index}]")
         segment = self._segment_of(index)
         return segment.base_position + segment.start_of(index)
 
     def index_at(self, position: int) -> int:
-        """Index of the entry that contains a position. Raises `LookupError` outside the log."""
+        """Return the index of the entry that contains a position. Raises `LookupError` outside the log."""
         if not self.first_position <= position < self.last.end:
             raise LookupError(f"position {position} is not in the log [{self.first_position}, {self.last.end})")
         return self._segments[bisect_right(self._base_positions, position) - 1].index_at(position)
 
     def sealed_segments(self) -> list[SegmentInfo]:
-        """All segments but the newest, oldest first."""
+        """Return all segments but the newest, oldest first."""
         return [
             SegmentInfo(s.base_index, s.last_index, s.base_position, s.end_position, s.sided)
             for s in self._segments[:-1]
@@ -170,15 +170,15 @@ class CommitLogReader:
     # -- reading ------------------------------------------------------------------------------------------------------
 
     def cached(self, index: int, max_bytes: int) -> list[Entry] | None:
-        """Recent entries from `index` on, at least one; None when the first is not in memory."""
+        """Return one or more recent entries from `index`, or None if the first is not in memory."""
         return self._recent.run(index, max_bytes)
 
     def at_hand(self, index: int) -> Entry | None:
-        """One entry if it is in memory."""
+        """Return an entry if it is in memory, else None."""
         return self._recent.get(index) or self._cold.get(index)
 
     def cached_bytes(self, position: int, size: int) -> memoryview | None:
-        """Bytes inside one entry that is in memory, else None. Raises `LookupError` outside the log."""
+        """Return bytes of one entry if it is in memory, else None. Raises `LookupError` outside the log."""
         entry = self.at_hand(self.index_at(position))
         if entry is None:
             return None
@@ -187,7 +187,7 @@ class CommitLogReader:
         return view if len(view) == size else None
 
     def cached_record(self, position: int) -> bytes | None:
-        """The record at a position if it is in memory. The caller must know that one starts there."""
+        """Return the record at a position if it is in memory. The caller must know that a record starts there."""
         if not self.first_position <= position < self.last.end:
             return None
         entry = self.at_hand(self.index_at(position))
@@ -197,9 +197,10 @@ class CommitLogReader:
         return entry.data[start : start + int.from_bytes(entry.data[start : start + 4], "big")]
 
     async def read(self, index: int, max_bytes: int) -> list[Entry]:
-        """Entries from `index` on: at least one, else at most `max_bytes`, perhaps fewer (a segment's end).
+        """Return entries from `index`: at least one, and otherwise up to `max_bytes` or the end of a segment.
 
-        Checked against their checksums and the chain. Raises `LookupError` outside the log, `EntryDamaged`, `OSError`.
+        They are verified against their checksums and the chain. Raises `LookupError` outside the log, `EntryDamaged` or
+        `OSError`.
         """
         found = self._recent.run(index, max_bytes)
         if found is not None:
@@ -207,11 +208,11 @@ class CommitLogReader:
         return await self._read_disk(index, max_bytes)
 
     async def check(self, index: int, max_bytes: int) -> list[Entry]:
-        """As `read`, but always from the disk."""
+        """Like `read`, but always read from disk."""
         return await self._read_disk(index, max_bytes)
 
     async def load(self, index: int, ahead_bytes: int = READ_AHEAD_BYTES) -> Entry:
-        """One entry, from memory or with some read-ahead from the disk. Raises like `read`."""
+        """Return one entry, from memory or from disk with read-ahead. Raises the same errors as `read`."""
         while True:
             entry = self._recent.get(index) or self._cold.get(index)
             if entry is not None:
@@ -219,7 +220,7 @@ class CommitLogReader:
             under_way = self._loading.get(index)
             if under_way is None:
                 break
-            await under_way.wait()  # consumers of many queues want the same entry; when that failed, we try
+            await under_way.wait()  # consumers of many queues share one read; if it fails, try it here
         done = self._loading[index] = trio.Event()
         try:
             entries = await self._read_disk(index, ahead_bytes)
@@ -231,7 +232,7 @@ class CommitLogReader:
         return entries[0]
 
     async def read_bytes(self, position: int, size: int) -> bytes:
-        """Bytes inside one entry, checked with it. Raises `LookupError`, `EntryDamaged`, `OSError`."""
+        """Return bytes of one entry, after verifying the entry. Raises `LookupError`, `EntryDamaged` or `OSError`."""
         entry = await self.load(self.index_at(position))
         start = position - entry.position
         data = entry.data[start : start + size]
@@ -240,7 +241,7 @@ class CommitLogReader:
         return data
 
     async def read_record(self, position: int) -> bytes:
-        """The message record that starts at a position. Raises `LookupError` when none starts there."""
+        """Return the message record that starts at a position. Raises `LookupError` if none does."""
         entry = await self.load(self.index_at(position))
         start = position - entry.position
         at, end = HEADER_BYTES, HEADER_BYTES + entry.records_length
@@ -254,7 +255,7 @@ class CommitLogReader:
         return data[start : start + int.from_bytes(data[start : start + 4], "big")]
 
     async def read_unchecked(self, index: int, start: int, end: int) -> bytes:
-        """Part of a stored entry from the disk, which the caller must validate. Empty if it cannot be read."""
+        """Read part of a stored entry from disk, which the caller must validate. Empty if it cannot be read."""
         segment = self._segment_of(index)
         at = segment.start_of(index)
         size = min(end, segment.end_of(index) - at) - start
@@ -268,7 +269,7 @@ class CommitLogReader:
         return self._truncate_entries(index, *await self._read_span(index, max_bytes))
 
     async def _read_span(self, index: int, max_bytes: int) -> tuple[Segment, int, bytes]:
-        """Bytes of entries of one segment from `index` on, unchecked: the segment, the index after them, the bytes."""
+        """Read unverified entries of one segment from `index`. Return (segment, index after them, bytes)."""
         while True:
             if not self.first_index <= index <= self.last.index:
                 raise LookupError(f"entry {index} is not in the log [{self.first_index}, {self.last.index}]")
@@ -281,7 +282,7 @@ class CommitLogReader:
                 data = await file.pread(HEADER_BLOCK_BYTES + start, size)
             except OSError:
                 if generation != self.generation or first != self.first_index:
-                    continue  # the segment went while we were reaching for it
+                    continue  # the segment was removed during the read
                 raise
             if generation != self.generation:
                 continue
@@ -295,25 +296,25 @@ class CommitLogReader:
                 entries.append(entry_of(segment, i, data, start))
             except EntryDamaged as error:
                 if entries:
-                    break  # what came before it is good; the next read will find it
+                    break  # return the good entries; the next read will find the damage
                 self._unchecked[segment.base_position] = 0
-                if self.fault is None:  # else the repair that is due checks this segment too
+                if self.fault is None:  # otherwise the pending repair checks this segment too
                     self._set_fault(self._damaged(i, i + 1, error.reason))
                 raise
         return entries
 
-    # -- finding damage ------------------------------------------------------------------------------------------------
+    # -- damage detection ----------------------------------------------------------------------------------------------
 
     def _set_fault(self, fault: LogFault) -> None:
         if self.fault is not None and self.fault.kind == "impaired":
             return
         self.fault = fault
-        log.error("log unusable", extra={"kind": fault.kind, "detail": fault.detail})
+        log.error("the log is unusable", extra={"kind": fault.kind, "detail": fault.detail})
         if self.on_fault is not None:
             self.on_fault(fault)
 
     def _damaged(self, first: int, end: int, reason: str) -> LogFault:
-        """The fault of a log whose entries [first, end) are not what was written."""
+        """Return the fault for a log whose entries [first, end) are corrupt."""
         prev, last = self.entry_id(first - 1), self.entry_id(end - 1)
         assert prev is not None
         assert last is not None
@@ -323,9 +324,10 @@ class CommitLogReader:
         return LogFault("damaged", detail, Damage(first, prev.end, prev, end, last.end, last.crc, detail=detail))
 
     async def _more_damage(self) -> LogFault | None:
-        """Check each segment in which damage was found as a whole: the next run of damaged entries, None without one.
+        """Check in full each segment in which damage was found. Return the next damaged run, or None.
 
-        Somebody will want the rest too, and each finding costs the group this replica for a while.
+        The rest of the segment will be read eventually, and each separate discovery takes this replica out of its
+        replica group for a while.
         """
         while self._unchecked:
             base, index = next(iter(self._unchecked.items()))
@@ -338,7 +340,7 @@ class CommitLogReader:
         return None
 
     async def _damaged_run(self, segment: Segment, index: int) -> tuple[int, int, str] | None:
-        """First damaged entry of a segment from `index` on, the first good one after it, and what is wrong."""
+        """Return the first damaged entry of a segment from `index`, the first good one after it, and the reason."""
         index = max(index, segment.base_index)
         first, reason = 0, ""
         while index <= segment.last_index:
@@ -359,19 +361,22 @@ class CommitLogReader:
 
 
 def span_of(segment: Segment, index: int, max_bytes: int) -> tuple[int, int]:
-    """Whole entries from `index` on, at least one: the index after them, and how many bytes are to be read."""
+    """Choose one or more whole entries from `index`. Return the index after them and the number of bytes to read."""
     start = segment.start_of(index)
     limit = start + min(max_bytes, ENTRY_MAX_BYTES)
     if segment.end <= limit:
         end_index = segment.last_index + 1
-    else:  # the entry that begins last within the limit is the first one that does not end within it
+    else:  # the last entry that starts within the limit is the first that does not end within it
         end_index = max(segment.base_index + bisect_right(segment.offsets, limit) - 1, index + 1)
     size = segment.end_of(end_index - 1) - start
-    return end_index, size if size <= ENTRY_MAX_BYTES else HEADER_BYTES  # a filler: its gap is not worth reading
+    return end_index, size if size <= ENTRY_MAX_BYTES else HEADER_BYTES  # skip a filler's gap
 
 
 def entry_of(segment: Segment, index: int, data: bytes, start: int) -> Entry:
-    """An entry out of bytes that begin at `start` in its segment. Raises `EntryDamaged`, also for another entry."""
+    """Parse entry `index` from `data`, which begins at offset `start` of its segment.
+
+    Raises `EntryDamaged` if the bytes are corrupt or hold a different entry.
+    """
     at = segment.start_of(index)
     position = segment.base_position + at
     try:

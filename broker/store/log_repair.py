@@ -1,4 +1,4 @@
-"""File operations that repair the CommitLog, after recovery or with entries from a peer. `CommitLog` orders them."""
+"""File operations that repair the CommitLog, after recovery or with a peer's entries. `CommitLog` sequences them."""
 
 from __future__ import annotations
 
@@ -40,18 +40,20 @@ def check_repair(reader: CommitLogReader, damage: Damage, entries: Sequence[Entr
         if e.index != index or e.prev_crc != crc or e.position != end or e.term < term or e.lineage != reader.lineage:
             raise LogMismatch(f"entry {e.index} does not follow {index - 1} at {end}")
         if not fits(end, e.size, reader.segment_bytes):
-            raise LogMismatch(f"entry {e.index} of {e.size} bytes does not fit its segment at {end}")
+            raise LogMismatch(f"entry {e.index} of {e.size} bytes does not fit in its segment at position {end}")
         crc, end, term = e.crc, e.end, e.term
     if damage.next_index and (index + 1, end, crc) != (
         damage.next_index, damage.next_position, damage.next_prev_crc,
     ):  # fmt: skip
-        raise LogMismatch(f"entries up to {index} do not join entry {damage.next_index} behind the damage")
+        raise LogMismatch(
+            f"entries up to {index} do not chain onto entry {damage.next_index}, which follows the damage"
+        )
 
 
 async def overwrite(fs: FileSystem, reader: CommitLogReader, entries: Sequence[Entry]) -> None:
-    """Write entries at their places in the files, gaps as zeros, and sync.
+    """Write entries at their positions in the files, with gaps as zeros, and sync.
 
-    The clean mark stays: it is a lower bound of what is to be there again.
+    The clean mark is kept, because it is a lower bound on what must be restored.
     """
     size = reader.segment_bytes
     prev = reader.entry_id(entries[0].index - 1)
@@ -75,7 +77,7 @@ async def overwrite(fs: FileSystem, reader: CommitLogReader, entries: Sequence[E
 
 
 async def remove_unused(fs: FileSystem, found: RecoveredLog) -> None:
-    """Remove files that mean nothing: prepared ahead, half made, or side files without a segment."""
+    """Remove unused files: segments that were only prepared or half created, and side files without a segment."""
     for path in found.unused:
         await fs.unlink(path)
     await fs.sync_dir(LOG_DIR)
@@ -86,7 +88,7 @@ async def remove_unused(fs: FileSystem, found: RecoveredLog) -> None:
 
 
 async def rewrite_header(fs: FileSystem, header: SegmentHeader) -> None:
-    log.warning("segment header mended", extra={"position": header.base_position})
+    log.warning("repairing a segment header", extra={"position": header.base_position})
     file = await fs.open(segment_path(header.base_position))
     try:
         await file.write(0, [header.block()], sync=False)
@@ -96,9 +98,10 @@ async def rewrite_header(fs: FileSystem, header: SegmentHeader) -> None:
 
 
 async def rewrite_tail(fs: FileSystem, segments: Sequence[Segment], floor: StoredEntryId) -> None:
-    """Make what was read durable: after a failed sync the page cache shows bytes that the disk does not have.
+    """Rewrite and sync the entries above `floor`, so that what recovery read is durable.
 
-    It may drop them at any time, so what is written is checked once more. Raises `EntryDamaged`.
+    After a failed sync, the page cache shows bytes that the disk does not have. It may drop them at any time, so the
+    bytes are verified again before they are written. Raises `EntryDamaged`.
     """
     for segment in segments:
         if segment.end_position <= floor.end and segment is not segments[-1]:

@@ -1,22 +1,23 @@
-"""Marks: small lower bounds about the log, written about once a second, and the clean mark of an orderly stop.
+"""Marks: small lower bounds on the log, written about once a second, and the clean mark of an orderly stop.
 
-One preallocated file with two slots written in turn (sequence number, CRC, sync), so that a torn write leaves the
-other one. Everything in it is a *lower bound*: it says what was certainly there, nothing about what lies beyond.
+They are stored in one preallocated file with two slots that are written alternately (sequence number, CRC, sync), so
+that a torn write leaves the other slot intact. Every value is a *lower bound*: it records what definitely existed, and
+implies nothing about what follows.
 
-- `floor`: the entry at min(durable, commit). Committed, so no truncation ever passes below it.
-- `dispatched`: index up to which queues and tables had been fed.
-- `clean`: the log's end at a clean stop. It is **withdrawn durably before the first write of the next run**.
-- `lineage`, `segment_bytes`: the log was formed; if its files are gone, that is damage and not a new store.
-- `suspect`: recovery cut off a tail that may have been acknowledged. Set *before* the cut, kept over restarts, until
-  the replica has caught up with a leader that was elected without it.
-- `accounts`: the entries up to `dispatched` had accounts, so whoever reads here has to log in.
-- `pending`: consumer offsets that wait for a leader (opaque bytes; left out when they do not fit the slot).
+- `floor`: the entry at min(durable, commit). It is committed, so no truncation ever goes below it.
+- `dispatched`: the index up to which queues and tables had been fed.
+- `clean`: the log's end at a clean stop. It is **durably cleared before the first write of the next run**.
+- `lineage`, `segment_bytes`: the log was formed. If its files are gone, the store is damaged, not new.
+- `suspect`: recovery truncated a tail that may have been acknowledged. It is set *before* the truncation and kept
+  across restarts, until the replica has caught up with a leader that was elected without it.
+- `accounts`: the entries up to `dispatched` had accounts, so clients must authenticate to read here.
+- `pending`: consumer offsets that wait for a leader, as opaque bytes. They are omitted if they do not fit the slot.
 
-Crash points: before the slot is written nothing changed; torn, the older slot counts; a lower bound that is older
-than it could be only makes recovery look at more.
+Crash safety: before the slot is written, nothing has changed. If the write is torn, the older slot counts. A stale
+lower bound only makes recovery check more of the log.
 
-What was read at the opening may stand in the page cache only (a sync failed before). So the first change of a run
-writes the slot that was read once more, where it stood, before it touches the other one.
+The slot that was read on opening may exist only in the page cache, if an earlier sync failed. So the first change of a
+run rewrites that slot in place before it touches the other one.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ MARKS_PATH: Final = "marks"
 SLOT_BYTES: Final = 64 * 1024
 _MAGIC: Final = 0x54514D4B  # TQMK
 _VERSION: Final = 1
-_HEAD = struct.Struct(">IIQI")  # magic, version, sequence, length of the body; then a CRC over these and the body
+_HEAD = struct.Struct(">IIQI")  # magic, version, sequence, body length; followed by a CRC over these and the body
 _U32 = struct.Struct(">I")
 _BODY = struct.Struct(">IIQQQIQQQIQBxxx")
 PENDING_MAX_BYTES: Final = SLOT_BYTES - _HEAD.size - 4 - _BODY.size
@@ -74,22 +75,22 @@ class MarkValues:
 
 
 class Marks:
-    """The open marks file. `values` is what the disk holds."""
+    """The open marks file. `values` holds what is on the disk."""
 
     def __init__(self, file: File, values: MarkValues, sequence: int, *, fresh: bool, lost: bool) -> None:
         self._file = file
         self._lock = trio.Lock()
         self._sequence = sequence
         self._on_disk = not sequence
-        """`values` are known to be on the disk, not only in its cache; without a slot there is nothing to doubt."""
+        """Whether `values` are known to be durable, not just in the page cache. True if no slot was read."""
         self.values = values
         self.fresh = fresh
-        """There was no marks file: the store is new, or somebody removed it."""
+        """There was no marks file: the store is new, or the file was removed."""
         self.lost = lost
-        """There was one, and neither slot can be read."""
+        """The file exists, but neither slot is readable."""
 
     async def put(self, **changes: Any) -> None:  # Any: the fields of MarkValues, checked by `replace`
-        """Change some values durably. Raises `OSError`; then nothing can be said about the change."""
+        """Change some values durably. Raises `OSError`, in which case the change may or may not be stored."""
         async with self._lock:
             values = replace(self.values, **changes)
             if not self._on_disk:
@@ -102,7 +103,7 @@ class Marks:
         body = values.pack()
         head = _HEAD.pack(_MAGIC, _VERSION, sequence, len(body))
         crc = _U32.pack(crc32(body, crc32(head)))
-        with trio.CancelScope(shield=True):  # waits for the disk only; else memory and disk would part
+        with trio.CancelScope(shield=True):  # waits only for the disk; keeps memory and disk consistent
             await self._file.write(sequence % 2 * SLOT_BYTES, [head, crc, body], sync=True)
         self._sequence = sequence
         self.values = values
@@ -122,19 +123,21 @@ def _parse(slot: bytes) -> tuple[int, MarkValues] | None:
     if crc32(body, crc32(slot[: _HEAD.size])) != _U32.unpack_from(slot, _HEAD.size)[0]:
         return None
     if version != _VERSION:
-        raise StoreRefused(f"marks file of format {version}, this version reads {_VERSION}: use a newer trimq")
+        raise StoreRefused(
+            f"the marks file has format {version}, but this version of trimq supports {_VERSION}; upgrade trimq"
+        )
     return sequence, MarkValues.unpack(body)
 
 
 async def open_marks(fs: FileSystem) -> Marks:
-    """Open the marks, or make the file. The caller closes it."""
+    """Open the marks file, creating it if needed. The caller must close it."""
     fresh = MARKS_PATH not in await fs.listdir("")
     file = await fs.open(MARKS_PATH, create=True)
     try:
         whole = await file.pread(0, 2 * SLOT_BYTES)
         slots = [s for s in (_parse(whole[:SLOT_BYTES]), _parse(whole[SLOT_BYTES:])) if s is not None]
         sequence, values = max(slots, key=lambda s: s[0], default=(0, MarkValues()))
-        # A crash while the file was being made leaves zeros: that is new, not lost.
+        # A crash during the file's creation leaves zeros. That counts as new, not lost.
         made = any(whole)
         if not slots and not made:
             await file.write(0, [bytes(2 * SLOT_BYTES)], sync=True)

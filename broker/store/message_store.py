@@ -1,23 +1,25 @@
-"""The store of one replica as the rest of the broker sees it: log, indexes, dispatch, snapshots, retention.
+"""The store of one replica as the rest of the broker sees it: log, indexes, dispatch, snapshots and retention.
 
-`open_message_store` recovers in one pass: the log with its verdict, the newest snapshot that fits it, then dispatch
-goes on from there as far as the log is known to be committed. While the block runs, the store's own tasks dispatch,
-write marks each second, snapshot now and then, and remove old segments.
+`open_message_store` recovers in one pass. It recovers the log, restores the newest snapshot that matches it, and
+resumes dispatch from there as far as the log is known to be committed. While the block runs, the store's tasks dispatch
+entries, write the marks every second, take periodic snapshots and remove old segments.
 
-A failure of dispatch (`StoreBroken`, a failed disk, an op of a newer version) is final for this replica of the group
-and is told through `on_failure`; reads of what was dispatched go on.
+A dispatch failure (`StoreBroken`, a failed disk, an op of a newer version) is final for this replica, and is reported
+through `on_failure`. What was already dispatched can still be read.
 
-**Scrubbing** (`scrub`) reads old segments in the background, so that rot is found while a peer still has the good copy.
-Start-up checks the bodies of what was written last; everything older is read here, slowly, once after each start and
-then once a period. What does not hold becomes the log's `fault`, and is repaired from a peer like any damage.
+**Scrubbing** (`scrub`) reads old segments in the background, so that corruption is found while a peer still has a good
+copy. Startup checks only the bodies of the most recent entries. Everything older is read here, slowly, once after each
+start and then once per period. A failed check sets the log's `fault`, and is repaired from a peer like any other
+damage.
 
-**Rebuilding an index** (`rebuild_index`) makes index files again from the log: after an installation (they are not
-shipped), and when one of them is damaged. A scan has no history of topics, only what is known now: records of a topic
-that was deleted are passed over. Of a topic that was deleted and created again, the queue begins anew at offset 0 in
-the midst of the log; what came before that belongs to the deleted one and is dropped.
+**Rebuilding an index** (`rebuild_index`) recreates index files from the log. This is needed after an installation,
+which does not transfer them, and when one is damaged. A scan knows only the current topics, not their history, so it
+skips the records of deleted topics. If a topic was deleted and recreated, its queues restart at offset 0 in the middle
+of the log. Their earlier records belong to the deleted topic and are dropped.
 
-**With a tier** (`tier.py`) `move_oldest` keeps log and indexes within their room on the disk. Retention stays as it is,
-except that a full disk deletes nothing early. Scrubbing leaves out what has moved: each read there is checked.
+**With a tier** (`tier.py`), `move_oldest` keeps the log and the indexes within their local disk budget. Retention is
+unchanged, except that a full disk deletes nothing early. Scrubbing skips moved files, because every read from the tier
+is verified.
 """
 
 from __future__ import annotations
@@ -72,32 +74,37 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 SCRUB_BYTES_PER_S: Final = 8 * 1024 * 1024
-"""A terabyte in a day and a half; a hundredth of what a disk gives."""
+"""A terabyte in a day and a half, or a hundredth of a disk's throughput."""
 
 SCRUB_PERIOD_S: Final = 7 * 86_400.0
 SCRUB_FIRST_S: Final = 60.0
-"""After the start, when there is more urgent work."""
+"""The delay before the first pass, since startup has more urgent work."""
 READ_BYTES: Final = 256 * 1024
 
 REBUILD_READ_BYTES: Final = 1024 * 1024
 RANGE_UNITS: Final = 1 << 17
-"""Units in one file that a rebuild makes."""
+"""The number of units per file in a rebuild."""
 
 MARKS_EVERY_S: Final = 1.0
 SNAPSHOT_EVERY_S: Final = 60.0
 SNAPSHOT_EVERY_BYTES: Final = 128 * 1024 * 1024
 SNAPSHOT_EVERY_ENTRIES: Final = 1_000
-"""A start replays the entries after the newest snapshot, a thousand in about a second: until then the replica is no
-good leader, and a process that dies again and again before its snapshot would have more to replay each time."""
+"""Startup replays the entries after the newest snapshot, at about a thousand per second.
+
+Until it is done, the replica makes a poor leader. Without this limit, a process that keeps crashing before its snapshot
+would have more to replay each time.
+"""
 SNAPSHOT_PAUSE_S: Final = 5.0
-"""Entries alone bring the second snapshot of a process no sooner than this after the first. Then the pause doubles, up
-to `snapshot_every_s`: a process that has lived for a while pays for its snapshots once a minute."""
+"""The minimum time between a process's first and second snapshot, if triggered only by the entry count.
+
+The pause then doubles up to `snapshot_every_s`, so a long-running process pays for a snapshot once a minute.
+"""
 RETENTION_EVERY_S: Final = 10.0
 TIER_EVERY_S: Final = 1.0
 TIER_PAUSE_MAX_S: Final = 16.0
 SWEEP_EVERY_S: Final = 600.0
 MOVED_INDEX_BYTES: Final = 1024 * 1024
-"""A smaller index file stays on the disk, to be merged."""
+"""A smaller index file stays on the local disk, so that it can be merged."""
 
 
 async def scrub(
@@ -107,19 +114,19 @@ async def scrub(
     period_s: float = SCRUB_PERIOD_S,
     moved: Container[str] = (),
 ) -> None:
-    """Check all entries from time to time, until cancelled. Damage waits for its repair, then the pass goes on."""
+    """Verify all entries periodically until cancelled. At damage, the pass waits for the repair and continues."""
     await trio.sleep(SCRUB_FIRST_S)
     while True:
         try:
             checked = await scrub_once(commit_log, bytes_per_s=bytes_per_s, moved=moved)
-            log.info("log checked", extra={"bytes": checked})
+            log.info("log scrub finished", extra={"bytes": checked})
         except OSError as error:
-            log.warning("log not checked", extra={"detail": str(error)})
+            log.warning("log scrub failed", extra={"detail": str(error)})
         await trio.sleep(period_s)
 
 
 async def scrub_once(commit_log: CommitLog, *, bytes_per_s: int = SCRUB_BYTES_PER_S, moved: Container[str] = ()) -> int:
-    """One pass over what is on the disk now; returns the bytes that were checked. Raises `OSError`."""
+    """Verify the entries that are on the local disk now, and return the bytes checked. Raises `OSError`."""
     index, last, checked = commit_log.first_index, commit_log.last.index, 0
     while index <= min(last, commit_log.last.index):
         if commit_log.fault is not None:
@@ -133,7 +140,7 @@ async def scrub_once(commit_log: CommitLog, *, bytes_per_s: int = SCRUB_BYTES_PE
                 continue
             entries = await commit_log.check(index, READ_BYTES)
         except (EntryDamaged, LookupError):
-            await trio.sleep(1.0)  # `fault` says it now, or retention was faster
+            await trio.sleep(1.0)  # `fault` is now set, or retention removed the entry
             continue
         size = sum(len(entry.data) for entry in entries)
         checked += size
@@ -144,15 +151,15 @@ async def scrub_once(commit_log: CommitLog, *, bytes_per_s: int = SCRUB_BYTES_PE
 
 @dataclass(slots=True)
 class RangeScan:
-    """What a range of entries puts into the indexes."""
+    """The index data of a range of entries."""
 
     first: int
     last: int
-    """Entries covered, both included."""
+    """The last entry covered, inclusive."""
     starts: dict[int, int] = field(default_factory=dict)
     words: dict[int, array[int]] = field(default_factory=dict)
     restarted: set[int] = field(default_factory=set)
-    """Queues that began anew in this range."""
+    """The queues whose offsets restarted in this range."""
     units: int = 0
     hashes: array[int] = field(default_factory=lambda: array("I"))
     seconds: array[int] = field(default_factory=lambda: array("I"))
@@ -187,7 +194,7 @@ class RangeScan:
 async def scan_range(
     log: CommitLog, first: int, last: int, topic_id: Callable[[bytes], int], *, units_max: int = 1 << 60
 ) -> RangeScan:
-    """Scan entries from `first` on, to `last` or until there are `units_max` units. Raises like `CommitLog.read`."""
+    """Scan entries from `first` to `last`, or until `units_max` units are found. Raises like `CommitLog.read`."""
     found = RangeScan(first, first - 1)
     while found.last < last and found.units < units_max:
         for entry in await log.read(found.last + 1, REBUILD_READ_BYTES):
@@ -224,9 +231,9 @@ async def rebuild_index(
     topic_id: Callable[[bytes], int],
     free_space: Callable[[], Awaitable[None]],
 ) -> None:
-    """Both indexes up to a snapshot, from the log's first entry on. Whatever was there is dropped.
+    """Rebuild both indexes from the log's first entry up to a snapshot, discarding their current content.
 
-    Raises `StoreBroken` when log and snapshot do not agree, and like `CommitLog.read`.
+    Raises `StoreBroken` if the log and the snapshot disagree, and the errors of `CommitLog.read`.
     """
     await queues.clear()
     await keys.clear()
@@ -248,10 +255,10 @@ async def rebuild_index(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoreConfig:
-    """Sizes and periods of one replica's store."""
+    """The sizes and intervals of one replica's store."""
 
     recent_bytes: int = RECENT_BYTES
-    """Entries at the log's end that are kept in memory."""
+    """The size of the in-memory cache of the newest entries."""
     cold_bytes: int = COLD_BYTES
     strip_bytes: int = STRIP_BYTES
     snapshot_every_s: float = SNAPSHOT_EVERY_S
@@ -260,16 +267,16 @@ class StoreConfig:
     retention: RetentionConfig = field(default_factory=RetentionConfig)
     cluster: str = ""
     group: str = ""
-    """Whose store it has to be; empty: not compared."""
+    """The cluster and replica group to which the store must belong. Not checked if both are empty."""
     scrub_bytes_per_s: int = SCRUB_BYTES_PER_S
-    """Pace at which old segments are read again to find rot."""
+    """The rate at which old segments are reread to detect corruption."""
     boot_id: str = ""
-    """This life of the machine; empty: not known."""
+    """Identifies the machine's current boot. Empty if unknown."""
     tier: TierConfig | None = None
 
 
 class MessageStore:
-    """One replica's log, indexes, dispatch, snapshots and retention. Made by `open_message_store`."""
+    """One replica's log, indexes, dispatch, snapshots and retention. Create it with `open_message_store`."""
 
     def __init__(
         self, fs: FileSystem, clock: Clock, config: StoreConfig, commit_log: CommitLog, machine: StateMachine
@@ -285,39 +292,44 @@ class MessageStore:
         self.tier = fs if isinstance(fs, TieredFiles) else None
         if self.tier is not None:
             self.queues.moved = self.keys.moved = self.tier.moved
-            # Until a snapshot has the new first offsets, a start would miss these files and read the whole log again.
+            # Keep expired files until a snapshot has the new first offsets. Otherwise a restart would find them missing
+            # and reread the whole log.
             self.queues.expired = []
         self._dispatcher = EntryDispatcher(commit_log, self.queues, self.keys, machine)
         self._pulls = Pulls(commit_log, self.queues)
-        # Before anything is dispatched: a deleted topic's queues go with it. Machines without topics have no such list.
+        # Register before any dispatch, so that a deleted topic's queues are dropped. State machines without topics have
+        # no such list.
         getattr(machine, "on_topic_removed", []).append(self.queues.drop_topic)
         getattr(machine, "on_trimmed", []).append(self.queues.trim)
         self.queues.compacted = getattr(machine, "compacted", {})
         self.longest_read_ms = 0
-        """The slowest read from disk for a consumer since the start."""
+        """The duration of the slowest disk read for a consumer since startup."""
         self._snapshots: list[int] = []
         self._snapshot_end = 0
         self._grown = trio.Event()
-        """Much was written, and a snapshot covers it: retention does not wait for its time."""
+        """Set when a snapshot covers a large amount of new data, so that retention runs early."""
         self._snapshot_lock = trio.Lock()
         self._segment_times: dict[int, int] = {}
         self._forgotten_below = 0
-        """The indexes name nothing before this entry. After a failed `forget_removed` it is no longer in the log."""
+        """The indexes refer to nothing before this entry. After a failed `forget_removed`, it is no longer in the log.
+        """
         self._forgetting = trio.Lock()
         self.pending: Callable[[], bytes] | None = None
-        """Returns the consumer offsets that wait for a leader, for the marks to keep."""
+        """Returns the consumer offsets that wait for a leader, to be stored in the marks."""
         self.accounts: Callable[[], bool] = lambda: False
-        """The same for whether there are accounts."""
+        """Returns whether there are accounts, to be stored in the marks."""
         self.pins: list[int] = []
-        """Oldest index that each reader (an export) still needs: retention spares it."""
+        """The oldest index that each reader (an export) still needs. Retention spares it."""
         self.waiting: list[Callable[[], Awaitable[int | None]]] = []
-        """Give the position of the oldest message that is not delivered yet (None: there is none): delayed, timed, half
-        messages. Retention spares it, also when the disk is full: refusing writes is better than losing messages."""
+        """Functions that return the position of the oldest undelivered delayed, timed or half message, or None.
+
+        Retention spares it even if the disk is full, because rejecting writes is better than losing messages.
+        """
         self.on_failure: Callable[[Exception], None] | None = None
         self.space = (0, 0)
-        """Free and all bytes of the disk, as last measured."""
+        """The free and total bytes of the disk, as last measured."""
         self.closed_to_producers = False
-        """The room that is left is for consumers and operators (`broker.features.retention`)."""
+        """Whether the remaining space is reserved for consumers and operators (`broker.features.retention`)."""
 
     @property
     def on_reserve(self) -> bool:
@@ -334,20 +346,20 @@ class MessageStore:
 
     @property
     def dispatched_end(self) -> int:
-        """Position at which that entry ends."""
+        """The end position of that entry."""
         return self._dispatcher.end
 
     @property
     def failure(self) -> Exception | None:
-        """What ended dispatch, None while it runs."""
+        """The error that stopped dispatch, or None while it runs."""
         return self._dispatcher.failure
 
     def allow(self, index: int) -> None:
-        """Entries up to `index` are committed: dispatch them as far as they are durable here."""
+        """Mark entries up to `index` as committed, and dispatch those that are in this replica's log."""
         self._dispatcher.allow(index)
 
     async def wait_dispatched(self, index: int) -> None:
-        """Return when `dispatched` has reached `index`. Raises `StoreBroken` when dispatch has ended before."""
+        """Wait until `dispatched` reaches `index`. Raises `StoreBroken` if dispatch fails first."""
         await self._dispatcher.wait(index)
 
     @property
@@ -366,12 +378,14 @@ class MessageStore:
         wanted: Container[int] | None,
         test: PropertyTest | None = None,
     ) -> Found | NeedDisk:
-        """Messages of a queue from memory; `NeedDisk` when some of it is not there. `wanted`: tags codes, None all;
-        `test`: of the properties of each message, in place of `wanted`."""
+        """Read messages of a queue from memory. Return `NeedDisk` if some of the data is not in memory.
+
+        `wanted` holds the tag codes to return, or is None for all. `test` filters by properties, and replaces `wanted`.
+        """
         try:
             return self._pulls.get(key, offset, max_count, max_bytes, wanted, test)
         except LookupError:
-            return NeedDisk()  # retention is just removing it; who looks there waits for the bounds
+            return NeedDisk()  # retention is removing it; the disk path waits for the new bounds
 
     async def get_from_disk(
         self,
@@ -382,7 +396,10 @@ class MessageStore:
         wanted: Container[int] | None,
         test: PropertyTest | None = None,
     ) -> Found:
-        """The same from wherever it is. Raises `OSError`; damage is one (EIO), the replica knows of it by then."""
+        """Like `get`, but read from disk if needed.
+
+        Raises `OSError`. Damage is raised as EIO, after it has been reported to the replica.
+        """
         begun = self.clock.wall_ms()
         if self._forgotten_below < self.log.first_index:
             with suppress(TierError):  # this reader may not need the tier
@@ -392,7 +409,7 @@ class MessageStore:
         return found
 
     async def read_record(self, position: int) -> bytes:
-        """The record that starts at a log position. Raises `StoreError` when none does, `OSError`."""
+        """Return the record that starts at a log position. Raises `StoreError` if none does, and `OSError`."""
         try:
             return await self.log.read_record(position)
         except LookupError as error:
@@ -404,7 +421,7 @@ class MessageStore:
     async def query_key(
         self, tid: int, key: bytes, begin_ms: int, end_ms: int, limit: int, before: int = 1 << 64
     ) -> list[int]:
-        """Positions of records that may have the key (the caller compares), newest first. Raises `OSError`."""
+        """Return positions of records that may have the key, newest first. The caller compares. Raises `OSError`."""
         try:
             return await self.keys.lookup(tid, key, begin_ms, end_ms, limit, before)
         except (IndexDamaged, TierDamaged) as error:
@@ -417,16 +434,19 @@ class MessageStore:
         try:
             await self._repair_index(error.path)
         except (StoreError, LookupError) as why:
-            raise OSError(errno.EIO, f"{error}; it cannot be built again now: {why}") from why
+            raise OSError(errno.EIO, f"{error}; cannot rebuild it now: {why}") from why
 
     def position_of(self, key: int, offset: int) -> int:
-        """Log position of a queue offset when it is recent, else 0."""
+        """Return the log position of a queue offset if it is recent, else 0."""
         return self.queues.position_of(key, offset)
 
     async def store_time(self, key: int, offset: int, *, sure: bool = False) -> int:
-        """Store time in ms of the message at a queue offset, 0 when it cannot be read. `sure`: raises `TierError`."""
+        """Return the store time in ms of the message at a queue offset, or 0 if it cannot be read.
+
+        With `sure`, a `TierError` is raised instead of returning 0.
+        """
         try:
-            if key in self.queues.compacted:  # within a gap: of the next message
+            if key in self.queues.compacted:  # within a gap, use the next message
                 found = await self._pulls.get_from_disk(key, offset, 1, 0, None)
                 return unpack_record(found.parts[0]).store_ms
             words = await self.queues.units(key, offset, 1)
@@ -439,17 +459,20 @@ class MessageStore:
             return 0
 
     async def earliest_store_time(self, key: int, *, sure: bool = True) -> int:
-        """Store time of the oldest message of a queue, -1 when it has none."""
+        """Return the store time of a queue's oldest message, or -1 if it has none."""
         low = self.queues.first_offset(key)
         return await self.store_time(key, low, sure=sure) or -1 if low < self.queues.next_offset(key) else -1
 
     async def earliest_time(self) -> int:
-        """Store time of the oldest message of the log, -1 when there is none."""
+        """Return the store time of the oldest message in the first 64 queues, or -1 if there is none."""
         times = [await self.earliest_store_time(key, sure=False) for key in list(self.queues.keys())[:64]]
         return min((time for time in times if time > 0), default=-1)
 
     async def offset_by_time(self, key: int, time_ms: int, *, upper: bool = False) -> int:
-        """The first offset stored at or after `time_ms`, the queue's end if none is; `upper`: the last at or before."""
+        """Return the first offset stored at or after `time_ms`, or the queue's end if there is none.
+
+        With `upper`, return the last offset stored at or before `time_ms`.
+        """
         low, high = self.queues.first_offset(key), self.queues.next_offset(key)
         first, end = low, high
         while low < high:
@@ -466,7 +489,7 @@ class MessageStore:
     # -- snapshots -------------------------------------------------------------------------------------------------
 
     async def snapshot(self) -> None:
-        """Seal the indexes and write a snapshot of what is dispatched now. Nothing to do: returns at once."""
+        """Seal the indexes and write a snapshot of the dispatched state, unless nothing has changed."""
         async with self._snapshot_lock:
             index = self.dispatched
             at = self.log.entry_id(index)
@@ -477,12 +500,13 @@ class MessageStore:
             queues = self.queues.freeze(index)
             keys = self.keys.freeze(index)
             gone = len(self.queues.expired or ())
-            with trio.CancelScope(shield=True):  # waits for the disk only; half a sealing would be written twice
+            # waits only for the disk; an interrupted sealing would be written twice
+            with trio.CancelScope(shield=True):
                 await self.queues.seal(queues, lineage)
                 await self.keys.seal(keys, lineage)
                 machine = await offload(self.fs, encode)
                 if self.log.durable.index < index:
-                    await self.log.sync()  # a power cut must not leave a snapshot of entries that are gone
+                    await self.log.sync()  # a power loss must not leave a snapshot of lost entries
                 await write_snapshot(self.fs, Snapshot(lineage, at, machine, queues.keys, queues.lows, queues.ends))
                 self._snapshots = await remove_old(self.fs)
             self._snapshot_end = at.end
@@ -491,18 +515,23 @@ class MessageStore:
                 await self.fs.unlink(self.queues.expired.pop(0))
 
     async def recover(self) -> None:
-        """Restore the newest snapshot that fits the log, else begin at its start. Called once, before dispatch."""
+        """Restore the newest snapshot that matches the log, or else start from its beginning.
+
+        Call this once, before dispatch starts.
+        """
         lineage = self.log.lineage
         snapshots = await list_snapshots(self.fs)
         for index in snapshots if self.log.formed else []:
             found = await read_snapshot(self.fs, index)
             if found is None:
-                log.warning("snapshot damaged; an older one is used", extra={"index": index})
+                log.warning("snapshot is damaged; trying an older one", extra={"index": index})
                 continue
             if found.lineage != lineage:
-                raise StoreRefused(f"meta/{index:020d} belongs to another log: remove the store, or put its own back")
+                raise StoreRefused(
+                    f"meta/{index:020d} belongs to another log; remove the store, or restore its own snapshot"
+                )
             if index > self.log.last.index or self.log.entry_id(index) != found.at:
-                continue  # of a tail that is gone; recovery has judged that already
+                continue  # it covers a lost tail, which recovery has already classified
             # Nothing reads the machine yet, but the process's other replicas share this event loop.
             await offload(self.fs, partial(self.machine.restore, found.machine))
             await self._recover_index(found)
@@ -517,32 +546,34 @@ class MessageStore:
             await self.queues.clear()
             await self.keys.clear()
             if self.log.formed and self.log.first_index > 1:
-                self.log.declare_lost(f"the log begins at entry {self.log.first_index} and no snapshot covers the rest")
+                self.log.declare_lost(
+                    f"the log starts at entry {self.log.first_index}, and no snapshot covers the earlier entries"
+                )
                 return
         self.allow(min(self.log.hint, self.log.last.index))
 
     async def _recover_index(self, snapshot: Snapshot) -> None:
-        """The sealed files up to the snapshot, or, when they are not whole, new ones from the log."""
+        """Open the sealed index files up to the snapshot, or rebuild them from the log if any is damaged or missing."""
         index, lineage = snapshot.at.index, snapshot.lineage
         try:
             await self.queues.restore(snapshot.keys, snapshot.lows, snapshot.ends, index, lineage)
             await self.keys.restore(index, lineage, first_index=self.log.first_index)
         except IndexDamaged as error:
-            log.warning("index not whole; it is built again", extra={"detail": str(error)})
+            log.warning("index is damaged or incomplete; rebuilding it", extra={"detail": str(error)})
             try:
                 await rebuild_index(
                     self.log, self.queues, self.keys, snapshot, self.machine.topic_id, self._move_indexes
                 )
             except (EntryDamaged, LookupError) as damage:
-                self.log.declare_lost(f"the index cannot be built again: {damage}")
+                self.log.declare_lost(f"cannot rebuild the index: {damage}")
 
     async def _repair_index(self, path: str) -> None:
-        """Make one damaged index file again from the log."""
+        """Rebuild one damaged index file from the log."""
         covered = IndexSegment.range_of(path.rpartition("/")[2])
         if covered is None:
-            raise StoreBroken(f"index: {path} does not have what it must have")
+            raise StoreBroken(f"index data is missing from {path}")
         async with self._snapshot_lock:
-            log.warning("index file is built again", extra={"path": path})
+            log.warning("rebuilding an index file", extra={"path": path})
             first, last = max(covered[0], self.log.first_index), covered[1]
             found = await scan_range(self.log, first, last, self.machine.topic_id)
             if path.startswith(KEY_DIR):
@@ -552,7 +583,7 @@ class MessageStore:
                 await self.queues.replace(path, found.runs, self.log.lineage)
 
     async def forget_removed(self) -> None:
-        """The log begins later now: the indexes follow. When that fails, the next look tries again."""
+        """Trim the indexes to the log's new start. If this fails, the next call retries."""
         async with self._forgetting:
             first = self.log.first_index
             if self._forgotten_below < first:
@@ -567,7 +598,7 @@ class MessageStore:
     # -- tasks -----------------------------------------------------------------------------------------------------
 
     async def run_dispatch(self) -> None:
-        """Dispatch until cancelled; a failure is told and ends it."""
+        """Dispatch until cancelled. A failure is reported through `on_failure` and ends the task."""
         try:
             await self._dispatcher.run()
         except Exception as error:
@@ -576,17 +607,17 @@ class MessageStore:
                 self.on_failure(error)
 
     async def run_marks(self) -> None:
-        """Each second, while something changes: how far dispatch is, and a floor below which nothing may be cut."""
+        """Write the marks every second, if they have changed: the dispatched index, and the floor for truncation."""
         while True:
             await trio.sleep(MARKS_EVERY_S)
             if self.log.formed and self.log.fault is None:
                 try:
                     await self.write_marks()
                 except OSError as error:
-                    log.warning("marks not written", extra={"error": str(error)})
+                    log.warning("cannot write the marks", extra={"error": str(error)})
 
     async def write_marks(self) -> None:
-        """What is dispatched is committed; as far as it is durable too, it is the floor."""
+        """Write the marks. Dispatched entries are committed, so the last one that is also durable is the floor."""
         index = self.dispatched
         at = self.log.entry_id(min(index, self.log.durable.index))
         if at is None:
@@ -597,7 +628,7 @@ class MessageStore:
         await self.log.marks.put(**changes)
 
     async def run_snapshots(self) -> None:
-        """After so many bytes or entries, or so long with changes."""
+        """Take a snapshot after enough bytes or entries, or after enough time with changes."""
         since = rested = trio.current_time()
         pause = SNAPSHOT_PAUSE_S
         while True:
@@ -612,14 +643,14 @@ class MessageStore:
             )
             if due and self.log.fault is None:
                 since = now
-                await self._try(self.snapshot, "snapshot not written")
+                await self._try(self.snapshot, "cannot write a snapshot")
                 rested = trio.current_time() + pause
                 pause = min(2 * pause, config.snapshot_every_s)
                 if grown >= config.snapshot_every_bytes:
                     self._grown.set()
 
     async def run_retention(self) -> None:
-        """Remove what is old, or what the disk has no room for."""
+        """Periodically remove the segments that have expired or that no longer fit on the disk."""
         while True:
             with trio.move_on_after(RETENTION_EVERY_S):
                 await self._grown.wait()
@@ -628,8 +659,8 @@ class MessageStore:
                 await self._try(self.retain, "retention failed")
 
     async def retain(self, *, removable: int | None = None, any_hour: bool = False) -> int:
-        """Look once and remove; `any_hour`: also outside `deleteWhen`. Returns the number of segments removed."""
-        await self.forget_removed()  # what a look before this one could not finish
+        """Run retention once and return the number of segments removed. `any_hour` ignores `deleteWhen`."""
+        await self.forget_removed()  # finish what an earlier run could not
         infos = self.log.sealed_segments()
         if not infos:
             return 0
@@ -653,7 +684,7 @@ class MessageStore:
             deleted = deleted and info.last_index <= removable and not await self.queues.holds_below(info.end_position)
             newest_ms = young_ms or (0 if deleted else await self._newest_ms(info.last_index))
             if self.tier is not None and self.clock.wall_ms() - newest_ms < rules.reserved_ms:
-                young_ms = newest_ms  # it stays, and so do all after it: none of them is fetched
+                young_ms = newest_ms  # it and all later segments stay, so fetch none from the tier
             segments.append(SealedSegment(info.last_index, newest_ms, share, deleted))
         count = expired(
             segments,
@@ -669,13 +700,16 @@ class MessageStore:
         return count
 
     async def _oldest_compacted(self) -> int | None:
-        """From where on compacted topics need the log. The blocks that free the rest are durable when this returns."""
+        """Return the oldest position that compacted topics need.
+
+        The blocks that replace their earlier records are durable on return.
+        """
         if not self.queues.compacted:
             return None
         try:
             positions = [await self.queues.oldest_position(key) for key in list(self.queues.compacted)]
         except LookupError:
-            return 0  # compacted or deleted meanwhile: the next look knows
+            return 0  # compacted or deleted meanwhile, so leave it to the next run
         except (IndexDamaged, TierDamaged) as error:
             await self._repair_as_os_error(error)
             return 0
@@ -685,7 +719,7 @@ class MessageStore:
         return min((position for position in positions if position is not None), default=None)
 
     async def _newest_ms(self, last_index: int) -> int:
-        """Store time of the newest message at or before an entry; remembered, since sealed segments do not change."""
+        """Return the store time of the newest message at or before an entry. Cached, as sealed segments never change."""
         known = self._segment_times.get(last_index)
         if known is not None:
             return known
@@ -706,7 +740,7 @@ class MessageStore:
     # -- tiering ---------------------------------------------------------------------------------------------------
 
     async def run_tier(self, tier: TieredFiles) -> None:
-        """Move files to the tier, and delete there what retention has removed."""
+        """Move files to the tier, and delete from it what retention has removed."""
         swept, sweep_at, pause = (0, 0), 0.0, TIER_EVERY_S
         while True:
             await trio.sleep(pause)
@@ -724,10 +758,10 @@ class MessageStore:
             except (OSError, StoreError, LookupError) as error:
                 pause = TIER_EVERY_S if tier.away else min(2 * pause, TIER_PAUSE_MAX_S)
                 if not tier.away:
-                    log.error("tiering failed, and is tried again", extra={"error": str(error)})
+                    log.error("tiering failed; retrying", extra={"error": str(error)})
 
     def local_bytes(self, tier: TieredFiles) -> int:
-        """What segments, side files, indexes and stubs take of the disk. The newest segment counts as a full one."""
+        """Return the disk usage of segments, side files, indexes and stubs. The newest segment counts as full."""
         segments = (len(self._local_segments(tier)) + 1) * self.log.segment_bytes
         sides = 8 * (self.log.last.index - self.log.base.index)
         return segments + sides + sum(each.size for each in self._local_indexes(tier)) + tier.stub_bytes
@@ -739,33 +773,33 @@ class MessageStore:
         return [each for each in (*self.queues.files(), *self.keys.files()) if each.path not in tier.moved]
 
     async def move_oldest(self, tier: TieredFiles) -> bool:
-        """Where the disk holds too much, move the oldest segment and the indexes before it. False: none moves now."""
+        """If the disk holds too much, move the oldest segment and its indexes. Return whether a segment moved."""
         free, total = await self.fs.space()
         crowded = total - free > total * self.config.retention.disk_share_max
         if not crowded and self.local_bytes(tier) <= tier.config.local_bytes:
             return False
         if (oldest := self._movable(tier)) is not None and oldest.end_position > self._snapshot_end:
-            await self._try(self.snapshot, "snapshot not written")  # so that a start replays nothing from the tier
+            await self._try(self.snapshot, "cannot write a snapshot")  # so that startup replays nothing from the tier
         if (oldest := self._movable(tier)) is not None:
             await tier.move(segment_path(oldest.base_position), self.log.lineage, check=partial(self._check, oldest))
         await self._move_indexes()
         return oldest is not None
 
     def _movable(self, tier: TieredFiles) -> SegmentInfo | None:
-        """The oldest segment on the disk, if recovery will neither cut it nor read it."""
+        """Return the oldest local segment, if recovery will neither truncate nor read it."""
         for oldest in self._local_segments(tier)[:1]:
             if oldest.finished and oldest.last_index < self.log.marks.values.floor.index:
                 return oldest
         return None
 
     async def _check(self, segment: SegmentInfo) -> None:
-        """Rot is repaired from a peer, not moved. Raises `EntryDamaged`."""
+        """Verify a segment, so that corruption is repaired from a peer and not moved. Raises `EntryDamaged`."""
         index = segment.base_index
         while index <= segment.last_index:
             index = (await self.log.check(index, REBUILD_READ_BYTES))[-1].index + 1
 
     async def _move_indexes(self) -> None:
-        """Index files follow the segments that they point into."""
+        """Move the index files that point only into moved segments."""
         if (tier := self.tier) is None:
             return
         moved = [
@@ -791,11 +825,12 @@ class MessageStore:
 async def open_message_store(
     fs: FileSystem, clock: Clock, config: StoreConfig, machine: StateMachine
 ) -> AsyncIterator[MessageStore]:
-    """Recover a replica's store and run its tasks for as long as the block runs.
+    """Recover a replica's store and run its tasks for the duration of the block.
 
-    Raises `StoreRefused` (another cluster, a newer format), `OSError`. A damaged or unformed log opens, with its
-    verdict. Left without an error, a snapshot and the clean mark are written. An installation whose manifest is there
-    is put in place first.
+    An installation whose manifest exists is completed first. A damaged or unformed log also opens, and `log.result`
+    holds its condition. If the block exits without an error, a snapshot and the clean mark are written.
+
+    Raises `StoreRefused` (another cluster, a newer format) and `OSError`.
     """
     if config.cluster or config.group:
         await check_identity(fs, cluster=config.cluster, group=config.group, tiered=config.tier is not None)
@@ -827,6 +862,6 @@ async def open_message_store(
             yield store
             nursery.cancel_scope.cancel()
         if commit_log.formed and commit_log.fault is None and store.failure is None:
-            with trio.CancelScope(shield=True):  # waits for the disk only
-                await store._try(store.snapshot, "snapshot not written")
-                await store._try(store.write_marks, "marks not written")
+            with trio.CancelScope(shield=True):  # waits only for the disk
+                await store._try(store.snapshot, "cannot write a snapshot")
+                await store._try(store.write_marks, "cannot write the marks")

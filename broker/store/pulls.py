@@ -1,11 +1,11 @@
-"""Reading messages from a queue: index units give positions, neighbouring records become one slice of the log.
+"""Reading messages from a queue: index units give positions, and adjacent records become one slice of the log.
 
-Slices come from memory or from the disk. Records are never decoded here; only a filter that looks at properties has
-them cut out of the record. A read that finds everything in memory waits for nothing, which lets a whole pass of pulls
-be answered in one go; so the cost of one read is bounded in units, in bytes read and in the work of the filter.
+Slices come from memory or from disk. Records are never decoded here, except that their properties are extracted for a
+filter that needs them. A read that finds everything in memory never waits, so a whole pass of pulls can be served in
+one step. The cost of one read is therefore bounded in units, in bytes read and in filter work.
 
-The compacted part of a queue has no units: a read walks one block, and gives the next records that are left. Each
-names the position of its copy there, by which a consumer can send it back when the original is gone.
+The compacted part of a queue has no units. A read there scans one block and returns the next remaining records. Each
+record carries the position of its copy in the block, so that a consumer can send it back after the original is gone.
 """
 
 from __future__ import annotations
@@ -29,41 +29,41 @@ from trimq.message.tags import tags_code
 __all__ = ["Found", "NeedDisk", "PropertyTest", "Pulls"]
 
 SCAN_UNITS: Final = 800
-"""Units looked at in one read when a filter drops most (RocketMQ's 16,000 bytes of index)."""
+"""The number of units that one filtered read scans (RocketMQ's 16,000 bytes of index)."""
 
 
 TEST_BYTES: Final = 256 << 10
-"""Bytes of properties that a filter may pass over in one read: a few milliseconds of the loop."""
+"""The bytes of properties that a filter may scan in one read, which takes a few milliseconds of the event loop."""
 READ_BYTES: Final = 256 << 10
-"""Neighbouring records that are read from the disk at once for a filter."""
+"""The maximum size of the adjacent records that are read from disk at once for a filter."""
 SCAN_BYTES: Final = 4 << 20
-"""Bytes read from the disk for one read with a filter."""
+"""The limit on the bytes that one filtered read takes from disk."""
 
 
 class PropertyTest(Protocol):
-    """A filter that looks at the properties of each message."""
+    """A filter on the properties of each message."""
 
     @property
     def cost(self) -> int:
-        """How often it passes over them, at most."""
+        """The maximum number of passes that it makes over the properties."""
         ...
 
     def __call__(self, raw: bytes, /) -> bool: ...
 
 
 class Found(Struct, frozen=True, gc=False):
-    """What a read gave: `parts` joined are `count` whole records."""
+    """The result of a read. The concatenated `parts` are `count` whole records."""
 
     next_offset: int
-    """Where to read on: beyond messages that the filter dropped, too."""
+    """The offset of the next read, which is also past any messages that the filter dropped."""
     count: int
     parts: Sequence[bytes | memoryview]
-    """A view holds its whole entry in memory: copy what is to be kept."""
+    """A view keeps its whole entry in memory, so copy anything that must be retained."""
 
 
 @dataclass(frozen=True, slots=True)
 class NeedDisk:
-    """Something of it is not in memory."""
+    """The result of a read whose data is not all in memory."""
 
 
 _NEED_DISK: Final = NeedDisk()
@@ -114,7 +114,7 @@ class Pulls:
             view = self._log.cached_bytes(words[at], words[at + 1])
             if view is None:
                 if picked.scanned:
-                    break  # what was looked at so far is an answer; the rest is another look
+                    break  # return what was scanned so far, and leave the rest to the next read
                 return _NEED_DISK
             picked.check(view)
         return picked.found(offset)
@@ -142,18 +142,18 @@ class Pulls:
             next_offset, count, ranges = _choose(words, offset, max_count, max_bytes, wanted)
             parts = [await self._log.read_bytes(position, size) for position, size in ranges]
         except LookupError:
-            if blocks is not None:  # nothing expires here, so nothing may be passed over
+            if blocks is not None:  # nothing expires in a compacted queue, so nothing may be skipped
                 if blocks.find(offset) != block:
                     return await self.get_from_disk(key, offset, max_count, max_bytes, wanted, test)
-                raise OSError(errno.EAGAIN, f"this replica does not know yet where offset {offset} is kept") from None
-            # Retention was faster. The caller looks at the bounds again.
+                raise OSError(errno.EAGAIN, f"this replica does not have the location of offset {offset} yet") from None
+            # Retention removed the data during the read. The caller checks the bounds again.
             return Found(self._queues.first_offset(key), 0, [])
         except EntryDamaged as error:
             raise OSError(errno.EIO, str(error)) from error
         return Found(next_offset, count, parts)
 
     async def kept_record(self, position: int) -> bytes | None:
-        """The record that starts at a position within a block, if one does. Raises like `CommitLog.read_bytes`."""
+        """Return the record that starts at a position in a block, or None. Raises like `CommitLog.read_bytes`."""
         rows = (block for blocks in self._queues.compacted.values() for block in blocks.rows)
         block = next((each for each in rows if 0 <= position - each.position < each.size), None)
         if block is not None:
@@ -181,7 +181,7 @@ class Pulls:
 
 
 class _Picked:
-    """What a filter that looks at properties has let through, in the order of the queue."""
+    """The records that have passed a property filter, in queue order."""
 
     __slots__ = ("_bytes", "_left", "_max_bytes", "_max_count", "_parts", "_test", "scanned")
 
@@ -193,10 +193,10 @@ class _Picked:
         self._bytes = 0
         self._left = TEST_BYTES
         self.scanned = 0
-        """Messages that were looked at."""
+        """The number of messages checked."""
 
     def is_full(self, size: int) -> bool:
-        """Must the next message, of `size` bytes, wait for another look?"""
+        """Return whether the next message, of `size` bytes, must be left for another read."""
         if self._left <= 0:
             return True
         return bool(self._parts) and (len(self._parts) >= self._max_count or self._bytes + size > self._max_bytes)
@@ -234,7 +234,7 @@ def _from_block(block: Block, data: bytes, offset: int, wanted: Container[int] |
 
 
 def _runs(words: array[int]) -> list[tuple[int, list[int]]]:
-    """Units as runs of neighbours in the log: the position of the first, and the size of each."""
+    """Group units into runs that are adjacent in the log: (position of the first, size of each)."""
     runs: list[tuple[int, list[int]]] = []
     end = total = 0
     for at in range(0, len(words), UNIT_WORDS):
@@ -252,14 +252,14 @@ def _runs(words: array[int]) -> list[tuple[int, list[int]]]:
 def _choose(
     words: array[int], offset: int, max_count: int, max_bytes: int, wanted: Container[int] | None
 ) -> tuple[int, int, list[tuple[int, int]]]:
-    """Pick units: at least one, within the limits; join records that lie side by side in the log.
+    """Pick units within the limits, but at least one, and merge records that are adjacent in the log.
 
-    Records of one entry only: between entries lies a header, so neighbours never span two.
+    A merged range never spans two entries, because an entry header separates them.
     """
     if wanted is None and 0 < (count := len(words) // UNIT_WORDS) <= max_count:
         total = sum(words[1::UNIT_WORDS])
         if total <= max_bytes and words[0] + total == words[-UNIT_WORDS] + words[1 - UNIT_WORDS]:
-            return offset + count, count, [(words[0], total)]  # positions ascend: nothing lies between them
+            return offset + count, count, [(words[0], total)]  # positions ascend, so the records are contiguous
     ranges: list[tuple[int, int]] = []
     start = end = count = total = 0
     at = 0

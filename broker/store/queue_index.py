@@ -1,22 +1,23 @@
-"""The ConsumeQueues of a replica group: which record stands at which offset of which queue.
+"""The ConsumeQueues of a replica group, which map each queue offset to its record in the log.
 
-A ConsumeQueue is *logical*. What is new lives in one flat array per queue (three words a unit); at each snapshot the
-units since the one before are sealed into one file shared by all queues (`IndexSegment`), and of the arrays only the
-hot end stays in memory. No file, task, timer or memory map per queue: 50,000 queues are 50,000 small arrays.
+A ConsumeQueue is *virtual*: it has no file of its own. New units are kept in one flat array per queue, three words per
+unit. At each snapshot, the units added since the previous one are sealed into one file shared by all queues
+(`IndexSegment`), and only the hot end of each array stays in memory. There is no file, task, timer or memory map per
+queue, so 50,000 queues are just 50,000 small arrays.
 
-The dispatcher is the only writer. Appending is idempotent by offset: a unit that is there already must be equal.
-Queue key = `topic id << 16 | queue id`.
+The dispatcher is the only writer. Appending is idempotent by offset: a unit that already exists must be equal. The
+queue key is `topic id << 16 | queue id`.
 
 **A sealed file**, `queues/<first>-<last>`, holds the units of the log entries first..last, grouped by queue. A
-directory, sorted by queue key, says where each queue's run is; a run is ConsumeQueue units in RocketMQ's layout
-(position u64, size u32, tags code i64: 20 bytes), so a queue of a million messages and a million queues of one message
-cost the same. One file, one sync, whatever the number of queues. The directory is kept in memory as five flat arrays;
-each 4,096 units have a checksum.
+directory, sorted by queue key, locates each queue's run. A run consists of ConsumeQueue units in RocketMQ's layout
+(position u64, size u32, tags code i64: 20 bytes), so one queue of a million messages and a million queues of one
+message cost the same. Sealing takes one file and one sync, whatever the number of queues. The directory is kept in
+memory as five flat arrays, and there is a checksum for every 4,096 units.
 
-Merging writes the union of neighbours under the range that covers both; opening the folder takes the widest file and
-removes those inside it. So no manifest is needed and a crash at any point leaves a complete index.
+A merge writes the union of adjacent files under the name of their combined range. On opening, the widest file is used
+and the files within its range are removed. So no manifest is needed, and a crash at any point leaves a complete index.
 
-A queue of a compacted topic has units only for its newest messages. What is left of the older ones lies in `Blocks`.
+A queue of a compacted topic has units only for its newest messages. The remaining older ones are in `Blocks`.
 """
 
 from __future__ import annotations
@@ -65,18 +66,18 @@ _HEAD = struct.Struct(">IIIQQII")
 _U32 = struct.Struct(">I")
 _ROW_BYTES: Final = 8 + 8 + 4 + 4 + 4
 _ROW_UNITS: Final = 4096
-"""A longer run takes several rows, so that reading a few units never means reading, and checking, millions."""
+"""A longer run takes several rows, so that reading a few units never reads and checks millions."""
 
 HOT_UNITS: Final = 1_000_000
-"""Units kept in memory over all queues once they are sealed (24 bytes each)."""
+"""The total number of sealed units kept in memory across all queues, at 24 bytes each."""
 HOT_UNITS_MIN: Final = 32
-"""Of each queue at least so many stay in memory."""
+"""The minimum number of units that each queue keeps in memory."""
 MERGE_UNITS_MAX: Final = 1 << 20
 """The limit for a merged file, because merging happens in memory."""
 
 
 class IndexDamaged(StoreError):
-    """Bytes of an index file are not what was written. The index is a function of the log and can be built again."""
+    """An index file is corrupt. The index is derived from the log, so it can be rebuilt."""
 
     def __init__(self, path: str, reason: str) -> None:
         super().__init__(f"{path}: {reason}")
@@ -85,7 +86,7 @@ class IndexDamaged(StoreError):
 
 @dataclass(frozen=True, slots=True)
 class UnitRun:
-    """Consecutive units of one queue: `words` holds three per unit."""
+    """Consecutive units of one queue. `words` holds three words per unit."""
 
     key: int
     first: int
@@ -94,24 +95,24 @@ class UnitRun:
 
 @dataclass(frozen=True, slots=True)
 class IndexFile:
-    """What tiering needs to know of a sealed file of either index."""
+    """The properties of a sealed file of either index that tiering needs."""
 
     path: str
     last: int
     size: int
     ends: tuple[int, int]
-    """Opening it reads so many bytes of its beginning and of its end."""
+    """The numbers of bytes that opening the file reads from its start and from its end."""
 
 
 def pack_units(words: array[int]) -> bytes:
-    """Units as they lie on the disk: position, size and tag code in 8, 4 and 8 bytes."""
+    """Pack units in their on-disk format: position, size and tag code in 8, 4 and 8 bytes."""
     halves = array("I", pack_column(words))
     del halves[2::6]  # the upper half of each size
     return halves.tobytes()
 
 
 def unpack_units(data: bytes) -> array[int]:
-    """The three words of each unit."""
+    """Unpack on-disk units into three words each."""
     stored = array("I", data)
     halves = array("I", bytes(len(data) // 5 * 6))
     for source, target in enumerate((0, 1, 3, 4, 5)):
@@ -120,7 +121,10 @@ def unpack_units(data: bytes) -> array[int]:
 
 
 def pack_segment(runs: Sequence[UnitRun], *, lineage: int, first: int, last: int) -> list[bytes]:
-    """The parts of a sealed file over entries first..last. `runs` is sorted by key. Long: runs in a worker."""
+    """Return the parts of a sealed file for entries first..last. `runs` must be sorted by key.
+
+    This is slow, so it runs in a worker.
+    """
     keys, firsts = array("Q"), array("Q")
     counts, starts, crcs = array("I"), array("I"), array("I")
     blocks: list[bytes] = []
@@ -148,7 +152,7 @@ class IndexSegment:
         self._fs = fs
         self.path = path
         self.first = first
-        """Index of the first log entry it covers."""
+        """Index of the first log entry that it covers."""
         self.last = last
         self.keys, self.firsts, self.counts, self.starts, self.crcs = directory
 
@@ -158,7 +162,7 @@ class IndexSegment:
 
     @staticmethod
     def range_of(name: str) -> tuple[int, int] | None:
-        """The entry range in a file name, None for other files."""
+        """Return the entry range in a file name, or None if it is not an index file's name."""
         left, dash, right = name.partition("-")
         if dash and len(left) == len(right) == 20 and left.isdigit() and right.isdigit():
             return int(left), int(right)
@@ -166,7 +170,7 @@ class IndexSegment:
 
     @classmethod
     async def write(cls, fs: FileSystem, parts: Sequence[bytes], *, first: int, last: int) -> IndexSegment:
-        """Write what `pack_segment` made, durably, and open it."""
+        """Durably write the output of `pack_segment`, and open it."""
         path = cls.path_of(first, last)
         await write_whole(fs, path, parts)
         head, directory = _HEAD.unpack(parts[0]), parts[2]
@@ -174,7 +178,7 @@ class IndexSegment:
 
     @classmethod
     async def open(cls, fs: FileSystem, first: int, last: int, lineage: int) -> IndexSegment:
-        """Read and check the directory. Raises `IndexDamaged`, `StoreRefused`, `OSError`."""
+        """Read and verify the directory. Raises `IndexDamaged`, `StoreRefused` or `OSError`."""
         path = cls.path_of(first, last)
         file = await fs.open(path)
         try:
@@ -183,9 +187,11 @@ class IndexSegment:
                 raise IndexDamaged(path, "bad header")
             magic, version, tag, low, high, count, crc = _HEAD.unpack(raw[:-4])
             if magic != _MAGIC or (low, high) != (first, last):
-                raise IndexDamaged(path, "header of another file")
+                raise IndexDamaged(path, "the header belongs to another file")
             if version != _VERSION:
-                raise StoreRefused(f"{path} has format {version}, this version reads {_VERSION}: use a newer trimq")
+                raise StoreRefused(
+                    f"{path} has format {version}, but this version of trimq supports {_VERSION}; upgrade trimq"
+                )
             if tag != lineage:
                 raise StoreRefused(f"{path} belongs to another log (lineage {tag:08x}, not {lineage:08x})")
             directory = await file.pread(len(raw), count * _ROW_BYTES)
@@ -196,7 +202,7 @@ class IndexSegment:
         return cls(fs, path, first, last, _split(directory, count))
 
     def find(self, key: int, offset: int) -> int | None:
-        """The row that has this offset of this queue."""
+        """Return the row that contains this offset of this queue, or None."""
         low, high = bisect_left(self.keys, key), bisect_right(self.keys, key)
         row = bisect_right(self.firsts, offset, low, high) - 1
         return row if row >= low and offset < self.firsts[row] + self.counts[row] else None
@@ -206,9 +212,9 @@ class IndexSegment:
         return self.starts[-1] + self.counts[-1] if self.starts else 0
 
     async def read(self, row: int, offset: int, count: int) -> array[int]:
-        """Up to `count` units of a row from queue offset `offset` on. Raises `IndexDamaged`, `OSError`.
+        """Return up to `count` units of a row from queue offset `offset`. Raises `IndexDamaged` or `OSError`.
 
-        The whole row is read and checked.
+        The whole row is read and verified.
         """
         total = self.counts[row]
         at = _HEAD.size + 4 + len(self.keys) * _ROW_BYTES + self.starts[row] * UNIT_BYTES
@@ -223,7 +229,7 @@ class IndexSegment:
         return unpack_units(block[skip * UNIT_BYTES : (skip + count) * UNIT_BYTES])
 
     async def runs(self) -> list[UnitRun]:
-        """Everything, one run per queue, for merging. Raises like `read`. The unpacking runs in a worker."""
+        """Return all units as one run per queue, for merging. Unpacks in a worker, and raises like `read`."""
         data = await read_whole(self._fs, self.path)
         return await offload(self._fs, lambda: self._unpack_runs(data))
 
@@ -253,17 +259,17 @@ def _split(directory: bytes, count: int) -> tuple[array[int], ...]:
 
 
 class Block(NamedTuple):
-    """Records of one queue that a compaction has kept, back to back within one entry of the log."""
+    """The records of one queue that a compaction has kept, stored contiguously in one log entry."""
 
     end: int
-    """It stands for the offsets from the end of the block before it up to here."""
+    """The block covers the offsets from the end of the previous block up to this one, exclusive."""
     position: int
     size: int
 
 
 @dataclass(slots=True)
 class Blocks:
-    """The compacted part of a queue, from offset 0 on."""
+    """The compacted part of a queue, starting at offset 0."""
 
     rows: list[Block] = field(default_factory=list)
 
@@ -282,25 +288,25 @@ class Blocks:
         return self.rows[self.row_of(offset)] if offset < self.end else None
 
     def put(self, first: int, block: Block) -> None:
-        """A block takes over from `first` on. One that it covers in part stays, for its later offsets."""
+        """Replace the blocks from offset `first` with `block`. A partly covered block stays for its later offsets."""
         self.rows[self.row_of(first) : self.row_of(block.end)] = [block]
 
 
 class _Queue:
-    """One queue: the units in memory and its bounds."""
+    """The in-memory units and the bounds of one queue."""
 
     __slots__ = ("base", "low", "sealed", "sums", "words")
 
     def __init__(self, first: int) -> None:
         self.low = first
-        """Oldest offset that is kept."""
+        """The oldest retained offset."""
         self.base = first
         """Offset of the first unit in `words`."""
         self.sealed = first
         """Offsets below this one are in sealed files."""
         self.words: array[int] = array("q")
         self.sums: dict[int, int] | None = None
-        """First offset of a block of `_ROW_UNITS` → the bytes of its records, where somebody has asked."""
+        """First offset of a block of `_ROW_UNITS` → the total size of its records. Filled on demand."""
 
     @property
     def end(self) -> int:
@@ -309,11 +315,11 @@ class _Queue:
 
 @dataclass(frozen=True, slots=True)
 class Sealing:
-    """A flat copy of what a snapshot seals: taken between two entries, written afterwards."""
+    """A flat copy of the units that a snapshot seals. It is taken between two entries and written later."""
 
     first: int
     last: int
-    """Log entries covered, both ends included."""
+    """The last log entry covered, inclusive."""
     runs: list[UnitRun]
     keys: array[int]
     lows: array[int]
@@ -326,56 +332,56 @@ class QueueIndex:
     def __init__(self, fs: FileSystem) -> None:
         self._fs = fs
         self.repair: Callable[[IndexDamaged | TierDamaged], Awaitable[None]] | None = None
-        """Rebuilds the damaged file that a read has met, or raises `OSError`. The read is then tried once more."""
+        """Rebuilds a damaged file that a read found, or raises `OSError`. The read is then retried once."""
         self._queues: dict[int, _Queue] = {}
         self._segments: list[IndexSegment] = []
         self._sealed_to = 0
         """Log index up to which units are in sealed files."""
         self.compacted: Mapping[int, Blocks] = {}
-        """The queues of compacted topics; the state machine keeps it."""
+        """The queues of compacted topics. The state machine maintains this mapping."""
         self._holder = 0
-        """The queue that last had a message below a position that was asked for."""
+        """The queue that satisfied the last `holds_below`, which is checked first next time."""
         self.moved: Container[str] = ()
-        """Files that lie in a tier. They are not merged: a snapshot must not need the tier."""
+        """Files that are in a tier. They are not merged, because a snapshot must not depend on the tier."""
         self.expired: list[str] | None = None
-        """Where there is a list, `forget_below` leaves the deletion of files to its owner."""
+        """If not None, `forget_below` appends expired paths here, and the list's owner deletes the files."""
 
-    # -- what readers ask ----------------------------------------------------------------------------------------------
+    # -- reading -------------------------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
         return len(self._queues)
 
     def keys(self) -> Iterator[int]:
-        """Every known queue, in order of creation."""
+        """Return the keys of all known queues, in order of creation."""
         return iter(self._queues)
 
     def files(self) -> Iterator[IndexFile]:
-        """The sealed files, oldest first."""
+        """Yield the sealed files, oldest first."""
         for each in self._segments:
             head = _HEAD.size + 4 + len(each.keys) * _ROW_BYTES
             yield IndexFile(each.path, each.last, head + each.unit_count * UNIT_BYTES, (head, 0))
 
     def first_offset(self, key: int) -> int:
-        """The oldest offset that can be read from; 0 for an unknown queue, and for a compacted one."""
+        """Return the oldest readable offset, or 0 for an unknown or compacted queue."""
         queue = self._queues.get(key)
         return queue.low if queue is not None and key not in self.compacted else 0
 
     def first_unit(self, key: int) -> int:
-        """The oldest offset that has a unit."""
+        """Return the oldest offset that has a unit."""
         queue = self._queues.get(key)
         return queue.low if queue is not None else 0
 
     def in_block(self, key: int, offset: int) -> bool:
-        """Whether an offset lies in the compacted part of its queue, which has no units."""
+        """Return whether an offset is in the compacted part of its queue, which has no units."""
         return key in self.compacted and offset < self.first_unit(key)
 
     def next_offset(self, key: int) -> int:
-        """One past the newest offset; 0 for an unknown queue."""
+        """Return the offset after the newest message, or 0 for an unknown queue."""
         queue = self._queues.get(key)
         return queue.base + len(queue.words) // UNIT_WORDS if queue is not None else 0
 
     def hot(self, key: int, offset: int, count: int) -> array[int] | None:
-        """Words of up to `count` units from `offset` on if they are in memory, else None. Empty at the end."""
+        """Return the words of up to `count` units from `offset`, or None if not in memory. Empty at the queue's end."""
         queue = self._queues.get(key)
         if queue is None:
             return array("q")
@@ -385,9 +391,9 @@ class QueueIndex:
         return queue.words[at : at + count * UNIT_WORDS]
 
     async def units(self, key: int, offset: int, count: int) -> array[int]:
-        """Like `hot`, from sealed files where need be.
+        """Like `hot`, but read from sealed files if needed.
 
-        Raises `IndexDamaged`, `OSError`, and `LookupError` below the first offset.
+        Raises `IndexDamaged`, `OSError`, or `LookupError` below the first offset.
         """
         found = self.hot(key, offset, count)
         if found is not None:
@@ -416,8 +422,8 @@ class QueueIndex:
                 repair = None
             except FileNotFoundError:
                 if segment in self._segments:
-                    raise  # else it was merged or removed while we were reaching for it
-        raise LookupError(f"offset {offset} of queue {key:x} is no longer kept")
+                    raise  # otherwise it was merged or removed during the read
+        raise LookupError(f"offset {offset} of queue {key:x} is no longer retained")
 
     def _find_sealed(self, key: int, offset: int) -> tuple[IndexSegment, int]:
         for segment in reversed(self._segments):
@@ -427,7 +433,10 @@ class QueueIndex:
         raise IndexDamaged(INDEX_DIR, f"no sealed file has offset {offset} of queue {key:x}")
 
     async def size(self, key: int, start: int, end: int) -> int:
-        """The bytes of the records at offsets `[start, end)`. Whole blocks are read once. Raises like `units`."""
+        """Return the total size of the records at offsets `[start, end)`. Raises like `units`.
+
+        The sums of whole blocks are cached.
+        """
         queue, total = self._queues.get(key), 0
         if (blocks := self.compacted.get(key)) is not None and start < min(end, blocks.end):
             total = sum(block.size for block in blocks.rows[blocks.row_of(start) : blocks.row_of(end - 1) + 1])
@@ -446,7 +455,10 @@ class QueueIndex:
         return total
 
     async def offset_by_size(self, key: int, most: int) -> int:
-        """The first offset from which on a queue has `most` bytes or less, else its newest. Raises like `units`."""
+        """Return the first offset from which a queue holds at most `most` bytes, or else its newest offset.
+
+        Raises the same errors as `units`.
+        """
         at, end = self.first_offset(key), self.next_offset(key)
         over = await self.size(key, at, end) - most
         while over > 0 and at < end - 1 and (words := await self.units(key, at, min(_ROW_UNITS, end - 1 - at))):
@@ -456,7 +468,7 @@ class QueueIndex:
         return at
 
     async def holds_below(self, position: int) -> bool:
-        """Whether some queue keeps a message that lies below a log position; yes where that cannot be read."""
+        """Return whether any queue retains a message below a log position. True if the index cannot be read."""
         for key in (self._holder, *self._queues):
             try:
                 words = await self.units(key, self.first_unit(key), 1)
@@ -468,20 +480,20 @@ class QueueIndex:
         return False
 
     async def oldest_position(self, key: int) -> int | None:
-        """From where on a compacted queue needs the log; None: it is empty. Raises like `units`."""
+        """Return the oldest log position that a compacted queue needs, or None if it is empty. Raises like `units`."""
         positions = [block.position for block in self.compacted[key].rows]
         positions += (await self.units(key, self.first_unit(key), 1))[:1]
         return min(positions, default=None)
 
     def position_of(self, key: int, offset: int) -> int:
-        """Log position of an offset if its unit is in memory, else 0 (it is old)."""
+        """Return the log position of an offset if its unit is in memory, else 0."""
         words = self.hot(key, offset, 1)
         return words[0] if words else 0
 
     # -- the dispatcher ------------------------------------------------------------------------------------------------
 
     def extend(self, key: int, first: int, units: Sequence[int]) -> int:
-        """Enter records with offsets from `first` on, three words each; returns the queue's end."""
+        """Add units of three words each, starting at offset `first`. Return the queue's end."""
         queue = self._queues.get(key)
         if queue is not None and first == queue.end:
             queue.words.extend(units)
@@ -493,11 +505,11 @@ class QueueIndex:
         return end
 
     def append(self, key: int, offset: int, position: int, size: int, tags_code: int) -> int:
-        """Enter one record; returns the queue's end. Raises `StoreBroken` when the log contradicts itself."""
+        """Add one unit and return the queue's end. Raises `StoreBroken` if the log contradicts itself."""
         queue = self._queues.get(key)
         if queue is None:
             if offset:
-                raise StoreBroken(f"queue {key:x} begins at offset {offset}: an earlier message is missing")
+                raise StoreBroken(f"queue {key:x} starts at offset {offset}, so an earlier message is missing")
             queue = self._queues[key] = _Queue(0)
         words = queue.words
         end = queue.base + len(words) // UNIT_WORDS
@@ -510,22 +522,24 @@ class QueueIndex:
             at = (offset - queue.base) * UNIT_WORDS
             if tuple(words[at : at + UNIT_WORDS]) == (position, size, tags_code):
                 return end
-        raise StoreBroken(f"offset {offset} of queue {key:x} is taken: the record at position {position} is another")
+        raise StoreBroken(
+            f"offset {offset} of queue {key:x} is already taken by a record other than the one at position {position}"
+        )
 
     def trim(self, key: int, first: int) -> None:
-        """Have a queue begin at `first`, unless it begins later."""
+        """Advance a queue's first offset to `first`, unless it is already higher."""
         if (queue := self._queues.get(key)) is not None:
             queue.low = max(queue.low, min(first, queue.end))
 
     def drop_topic(self, tid: int) -> None:
-        """Forget all queues of a topic; what sealed files hold of them goes with the files."""
+        """Drop all queues of a topic. Their units in sealed files are deleted with those files."""
         for key in [key for key in self._queues if key >> 16 == tid]:
             del self._queues[key]
 
     # -- sealing and merging -------------------------------------------------------------------------------------------
 
     def freeze(self, last: int) -> Sealing:
-        """A flat copy of what entries up to `last` (the newest dispatched) added since the last sealing."""
+        """Return a flat copy of the units added since the last sealing. `last` is the newest dispatched entry."""
         runs: list[UnitRun] = []
         keys, lows, ends = array("Q"), array("Q"), array("Q")
         for key in sorted(self._queues):
@@ -538,7 +552,7 @@ class QueueIndex:
         return Sealing(self._sealed_to + 1, last, runs, keys, lows, ends)
 
     async def seal(self, sealing: Sealing, lineage: int) -> None:
-        """Write a frozen copy durably, then let go of what need not stay in memory. Raises `OSError`."""
+        """Write a frozen copy durably, then release the units that need not stay in memory. Raises `OSError`."""
         if sealing.runs:
             self._segments.append(await self._write(sealing.runs, sealing.first, sealing.last, lineage))
         self._sealed_to = sealing.last
@@ -562,7 +576,7 @@ class QueueIndex:
                 queue.base = boundary
 
     async def _merge(self, lineage: int) -> None:
-        """Merge neighbours of one size class, newest first, while there are enough of them."""
+        """Merge adjacent files of one size class, newest first, while there are enough of them."""
         while (at := self._mergeable()) is not None:
             pieces = self._segments[at : at + MERGE_FILES]
             by_key: dict[int, UnitRun] = {}
@@ -573,7 +587,7 @@ class QueueIndex:
                         if before is not run:
                             _join(by_key, before, run)
             except IndexDamaged:
-                return  # the next read there finds the damage, and the file is rebuilt then
+                return  # the next read there finds the damage and rebuilds the file
             runs = [by_key[key] for key in sorted(by_key)]
             merged = await self._write(runs, pieces[0].first, pieces[-1].last, lineage)
             self._segments[at : at + MERGE_FILES] = [merged]
@@ -586,9 +600,9 @@ class QueueIndex:
     # -- recovery and retention ----------------------------------------------------------------------------------------
 
     async def restore(self, keys: array[int], lows: array[int], ends: array[int], index: int, lineage: int) -> None:
-        """Become what a snapshot at `index` saw: bounds from it, units from sealed files.
+        """Restore the state of a snapshot at `index`, with its bounds and the units in the sealed files.
 
-        Files after the snapshot are removed: their entries are dispatched again. Raises `IndexDamaged`.
+        Files after the snapshot are removed, because their entries are dispatched again. Raises `IndexDamaged`.
         """
         await self.clear(keep_to=index)
         names = await self._fs.listdir(INDEX_DIR)
@@ -611,7 +625,7 @@ class QueueIndex:
             queue.low = low
 
     def _check_cover(self) -> None:
-        """Every unit from a queue's first offset to its end is in some file. Raises `IndexDamaged`."""
+        """Raise `IndexDamaged` unless every unit from each queue's first offset to its end is in a file."""
         reached: dict[int, int] = {}
         for segment in reversed(self._segments):
             for row in range(len(segment.keys) - 1, -1, -1):
@@ -626,16 +640,16 @@ class QueueIndex:
                 )
 
     async def add_rebuilt(self, runs: list[UnitRun], first: int, last: int, lineage: int) -> None:
-        """Units of entries first..last, found by scanning the log; in order, after `clear`."""
+        """Add the units of entries first..last from a scan of the log. Call this in log order, after `clear`."""
         if runs:
             self._segments.append(await self._write(runs, first, last, lineage))
 
     def finish_rebuilt(
         self, keys: array[int], lows: array[int], ends: array[int], index: int, firsts: Mapping[int, int]
     ) -> None:
-        """Take the bounds from a snapshot at `index`; `firsts`: the first offset found of each queue.
+        """Finish a rebuild with the bounds of a snapshot at `index`. `firsts` holds each queue's first offset found.
 
-        Raises `StoreBroken` when the log and the snapshot do not agree.
+        Raises `StoreBroken` if the log and the snapshot disagree.
         """
         self._set_bounds(keys, lows, ends, index)
         for key, queue in self._queues.items():
@@ -643,16 +657,16 @@ class QueueIndex:
         try:
             self._check_cover()
         except IndexDamaged as error:
-            raise StoreBroken(f"the log does not have what the snapshot at {index} says: {error}") from error
+            raise StoreBroken(f"the log does not match the snapshot at entry {index}: {error}") from error
 
     async def replace(self, path: str, runs: list[UnitRun], lineage: int) -> None:
-        """Put a file that was damaged in place again."""
+        """Replace a damaged file with a rebuilt one."""
         for at, segment in enumerate(self._segments):
             if segment.path == path:
                 self._segments[at] = await self._write(runs, segment.first, segment.last, lineage)
 
     async def clear(self, *, keep_to: int = 0) -> None:
-        """Forget everything, and delete sealed files that reach beyond entry `keep_to`."""
+        """Clear the in-memory state, and delete the sealed files that extend past entry `keep_to`."""
         self._queues.clear()
         self._segments.clear()
         self._sealed_to = 0
@@ -665,9 +679,9 @@ class QueueIndex:
         await self._fs.sync_dir(INDEX_DIR)
 
     async def forget_below(self, position: int, first_index: int) -> None:
-        """Retention removed the log below `position` (its first entry is `first_index` now): first offsets follow.
+        """Advance the queues' first offsets after retention removed the log below `position`.
 
-        Raises `IndexDamaged`, `OSError`.
+        `first_index` is the log's new first entry. Raises `IndexDamaged` or `OSError`.
         """
         for segment in list(self._segments):
             if segment.first >= first_index:
@@ -695,7 +709,7 @@ class QueueIndex:
                 queue.low = end
             else:
                 words = await segment.read(row, first, segment.counts[row])
-                if gone := _count_below(words, position):  # else the queue may begin in a row before this one
+                if gone := _count_below(words, position):  # otherwise the queue may start in an earlier row
                     queue.low = max(queue.low, first + gone)
 
 
@@ -703,11 +717,11 @@ def _join(by_key: dict[int, UnitRun], before: UnitRun, run: UnitRun) -> None:
     if before.first + len(before.words) // UNIT_WORDS == run.first:
         before.words.extend(run.words)
     else:
-        by_key[run.key] = run  # the topic was deleted and made again in between: what came before is of no use
+        by_key[run.key] = run  # the topic was recreated in between, so the earlier units are obsolete
 
 
 def _count_below(words: array[int], position: int) -> int:
-    """The number of leading units whose record lies below a log position."""
+    """Return the number of leading units whose record is below a log position."""
     low, high = 0, len(words) // UNIT_WORDS
     while low < high:
         middle = (low + high) // 2

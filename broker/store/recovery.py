@@ -1,34 +1,44 @@
-"""Recovery: finds the end of the log after a stop, and says how much of it can be believed.
+"""Recovery: find the end of the log after a stop, and decide how much of the log can be trusted.
 
-Cutting at the first bad checksum would turn one rotten sector into the loss of an acknowledged entry as soon as this
-replica votes (Alagappan et al., "Protocol-Aware Recovery", FAST'18). So the end is classified:
+Truncating at the first bad checksum would turn one corrupt sector into the loss of an acknowledged entry as soon as
+this replica votes (Alagappan et al., "Protocol-Aware Recovery", FAST'18). So the end is classified:
 
-    =========================================================================== ======= =============================
-    what follows the good prefix                                                verdict action
-    =========================================================================== ======= =============================
-    zeros or end of file, exactly at the end that a clean mark names            NORMAL  go on
-    zeros or end of file, no clean mark, at or above the marks' floor           CRASH   go on
-    a bad record, no proof that it was ever synced, bytes look partial          TORN    cut there
-    the same, but the bytes do not look partial                                 SUSPECT cut; no vote until caught up
-    a bad record with proof; an end below a mark; a missing or foreign segment  DAMAGED cut nothing; refetch from peers
-    =========================================================================== ======= =============================
+    ======================================================================= ======= ===================================
+    what follows the good prefix                                            result  action
+    ======================================================================= ======= ===================================
+    zeros or end of file, exactly at the end that a clean mark records      NORMAL  continue
+    zeros or end of file, no clean mark, at or above the marks' floor       CRASH   continue
+    a bad record, no proof that it was ever synced, bytes look partial      TORN    truncate there
+    the same, but the bytes do not look partial                             SUSPECT truncate; no vote until caught up
+    a bad record with proof; an end below a mark; a segment that is missing DAMAGED truncate nothing; fetch from peers
+    or belongs to another log
+    ======================================================================= ======= ===================================
 
-**Proof that a record was once synced**: a later segment was begun; it lies below the end that a clean mark names, or
-below the marks' floor, or at or below a commit hint of any valid record; or a valid record starts more than one sync
-group (8 MiB) after it. A valid record closer than that proves nothing: the sectors of one unsynced group reach the
-disk in any order, and calling that damage would stop a whole cluster after a power cut.
+Any of the following is **proof that a record was once synced**:
 
-**While the machine stays up** (a process that was killed) nothing that was written is lost, so a torn write can only be
-the *beginning* of a record, followed by zeros. Zeros in the middle are content then, and what is bad is rot: SUSPECT.
-After a power cut the sectors of a write arrive in any order, and a rotten record with a sector of zeros in it that was
-acknowledged within the last second (the age of the floor) cannot be told from a torn one.
+- A later segment was started.
+- The record is below the end that a clean mark records, or below the marks' floor, or at or below the commit hint of
+  any valid record.
+- A valid record starts more than one sync group (8 MiB) after it.
 
-Each segment file is read from front to back: `walk` follows the chain of good entries, `scan_beyond` searches what
-comes after it. Read errors of the disk pass through as `OSError`.
+A valid record closer than that proves nothing. The sectors of one unsynced group reach the disk in any order, and
+treating that as damage would stop a whole cluster after a power loss.
 
-`recover` only reads. `commit_log.py` carries out what it found, in this order: the suspect mark is durable before
-anything is cut; the cut is durable before anything is written; everything above the floor is written once more and
-synced, because after a failed sync the page cache shows bytes that the disk does not have.
+**If the machine stayed up** (only the process was killed), nothing that was written is lost, so a torn write can only
+be the *start* of a record, followed by zeros. Zeros in the middle of a record are then content, and a bad record that
+is not such a prefix is corruption: SUSPECT. After a power loss, the sectors of a write arrive in any order. So a
+corrupt record that contains a sector of zeros, and that was acknowledged within the last second (the age of the floor),
+is indistinguishable from a torn one.
+
+Each segment file is read from front to back. `walk` follows the chain of good entries, and `scan_beyond` searches what
+comes after it. Disk read errors propagate as `OSError`.
+
+`recover` only reads. `commit_log.py` applies its result, in this order:
+
+1. The suspect mark is durable before anything is truncated.
+2. The truncation is durable before anything is written.
+3. Everything above the floor is rewritten and synced, because after a failed sync the page cache shows bytes that the
+   disk does not have.
 """
 
 from __future__ import annotations
@@ -86,15 +96,15 @@ SECTOR_BYTES: Final = 512
 
 @dataclass(frozen=True, slots=True)
 class Bad:
-    """The first place that does not continue the chain."""
+    """The first position that does not continue the chain."""
 
     offset: int
     """Relative to the segment's base position."""
     reason: str
     partial: bool
-    """The bytes look like a write that arrived in part: an all-zero sector in it, or the file ends."""
+    """Whether the bytes look like a partial write: they contain an all-zero sector, or the file ends within them."""
     size: int = HEADER_BYTES
-    """Of the record, as far as its header can be believed."""
+    """The size of the record, as far as its header can be trusted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,23 +114,23 @@ class Walk:
     hint: int
     """Largest commit hint seen."""
     bad: Bad | None
-    """None only when the segment is full."""
+    """None only if the segment is full."""
 
 
 @dataclass(frozen=True, slots=True)
 class Beyond:
-    """What lies after the good prefix of a file."""
+    """The content of a file after its good prefix."""
 
     all_zero: bool
     file_end: int
     """Relative size of the file."""
     first: EntryHeader | None
-    """First and last valid headers that stand in their proper place, of this lineage."""
+    """The first and last valid headers that have this lineage and are at their correct position."""
     last: EntryHeader | None
     hint: int
     """Largest commit hint among such headers."""
     data_end: int = 0
-    """Behind the last byte that is not zero, relative like `file_end`; 0 when there is none."""
+    """The offset after the last nonzero byte, relative like `file_end`. 0 if there is none."""
 
 
 class _Window:
@@ -132,7 +142,7 @@ class _Window:
         self.at = 0
 
     async def need(self, offset: int, size: int) -> int:
-        """Make `[offset, offset + size)` available as far as the file goes; return where `offset` is in `data`."""
+        """Buffer `[offset, offset + size)`, or up to the end of the file. Return the index of `offset` in `data`."""
         start = offset - self.at
         if not 0 <= start <= len(self.data) or start + size > len(self.data):
             self.data = await self._file.pread(HEADER_BLOCK_BYTES + offset, max(size, CHUNK_BYTES))
@@ -142,9 +152,9 @@ class _Window:
 
 
 async def walk(file: File, header: SegmentHeader, terms: TermTable, *, bodies_from: int) -> Walk:
-    """Follow the chain through a segment; check the bodies of entries that end above position `bodies_from`.
+    """Follow the chain through a segment, verifying the bodies of entries that end above position `bodies_from`.
 
-    Every good entry is noted in `terms`.
+    Every good entry is recorded in `terms`.
     """
     segment = Segment(header)
     window = _Window(file)
@@ -164,7 +174,9 @@ async def walk(file: File, header: SegmentHeader, terms: TermTable, *, bodies_fr
             start = await window.need(at, h.size)
             body = memoryview(window.data)[start + HEADER_BYTES : start + h.size]
             if len(body) < h.body_length or crc32(body) != h.body_crc:
-                return Walk(segment, last, hint, Bad(at, "body checksum", _partial(window, at, h.size), h.size))
+                return Walk(
+                    segment, last, hint, Bad(at, "body checksum mismatch", _partial(window, at, h.size), h.size)
+                )
         offsets.append(at)
         crcs.append(h.crc)
         terms.note(h.index, h.term, h.position)
@@ -176,11 +188,11 @@ async def walk(file: File, header: SegmentHeader, terms: TermTable, *, bodies_fr
 
 
 def _chain_fault(h: EntryHeader, last: StoredEntryId, header: SegmentHeader) -> str:
-    """Why an entry with a good checksum cannot follow `last`; empty when it can."""
+    """Return the reason why an entry with a valid checksum cannot follow `last`, or "" if it can."""
     if h.lineage != header.lineage:
-        return "entry of another lineage"
+        return "entry belongs to another lineage"
     if h.position != last.end:
-        return "entry of another position"
+        return "entry belongs at another position"
     if h.index != last.index + 1 or h.prev_crc != last.crc or h.term < last.term:
         return "entry does not continue the chain"
     if not fits(h.position, h.size, header.segment_bytes):
@@ -189,7 +201,10 @@ def _chain_fault(h: EntryHeader, last: StoredEntryId, header: SegmentHeader) -> 
 
 
 def _partial(window: _Window, at: int, size: int) -> bool:
-    """Whether a record at `at` looks like a write that arrived in part. The window holds it as far as the file goes."""
+    """Return whether the record at `at` looks like a partial write.
+
+    The window must hold the record, or as much of it as the file has.
+    """
     start = at - window.at
     data = window.data[start : start + size]
     if len(data) < size:
@@ -205,9 +220,9 @@ def _partial(window: _Window, at: int, size: int) -> bool:
 
 
 def is_prefix(bad: Bad, beyond: Beyond) -> bool:
-    """Whether a record looks like a write that stopped half-way: what has arrived is its beginning, by whole sectors.
+    """Return whether a record looks like an interrupted write: only a prefix of it, in whole sectors, is present.
 
-    A write that a dying process leaves behind can look no other way as long as the machine stays up.
+    As long as the machine stays up, this is the only form that the write of a dying process can take.
     """
     place = HEADER_BLOCK_BYTES + beyond.data_end
     stopped = place + -place % SECTOR_BYTES - HEADER_BLOCK_BYTES
@@ -215,7 +230,7 @@ def is_prefix(bad: Bad, beyond: Beyond) -> bool:
 
 
 async def scan_beyond(file: File, header: SegmentHeader, offset: int) -> Beyond:
-    """Scan from `offset` to the end of the file, for anything but zeros and for valid headers after `offset`."""
+    """Scan from `offset` to the end of the file for nonzero bytes, and for valid headers after `offset`."""
     zero, hint, at, data_end = True, 0, offset, 0
     first: EntryHeader | None = None
     last: EntryHeader | None = None
@@ -261,18 +276,19 @@ class LogCondition(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Damage:
-    """What is missing, as far as it is known: entries `[first_index, next_index)`."""
+    """The missing entries, as far as they are known: `[first_index, next_index)`."""
 
     first_index: int
     position: int
     prev: StoredEntryId
     """The good entry before the damage."""
     next_index: int = 0
-    """First good entry after the damage; 0 when there is none to be seen."""
+    """The first good entry after the damage, or 0 if none was found."""
     next_position: int = 0
     next_prev_crc: int = 0
     needs_install: bool = False
-    """More is gone than entries can mend (a segment, the chain): install from a peer."""
+    """Whether more is lost than entries can repair (a segment, or the chain), so the log must be installed from a peer.
+    """
     detail: str = ""
 
 
@@ -281,53 +297,57 @@ class RecoveredLog:
     result: LogCondition
     detail: str = ""
     segments: list[Segment] = field(default_factory=list)
-    """Good segments, oldest first; the last is the one that is written to."""
+    """The good segments, oldest first. The last one is the active segment."""
     terms: TermTable = field(default_factory=TermTable)
     last: StoredEntryId = START
     hint: int = 0
-    """Largest commit hint seen: a lower bound of what is committed."""
+    """The highest commit hint seen, which is a lower bound on the commit index."""
     damage: Damage | None = None
     truncate: bool = False
-    """Cut the last segment's file at its end (torn or suspect bytes lie after it)."""
+    """Whether to truncate the last segment's file at its end, because torn or suspect bytes follow."""
     headers_to_repair: list[SegmentHeader] = field(default_factory=list)
-    """Header blocks that were bad in part and are known in full."""
+    """The correct content of header blocks that are partly corrupt."""
     unused: list[str] = field(default_factory=list)
-    """Files without content of ours: a segment prepared ahead, leftovers of a crash."""
+    """Files that hold no log data: a segment that was only prepared, or leftovers of a crash."""
 
 
 def classify(
     *, last: StoredEntryId, beyond: Beyond, partial: bool, marks: MarkValues, later_segment: bool
 ) -> tuple[LogCondition, str]:
-    """The verdict on the log's end, and why. `last` is the last good entry in the walk of the newest segment."""
+    """Return the condition of the log's end and the reason. `last` is the last good entry of the newest segment."""
     lower, name = (marks.floor.end, "the marks' floor")
     if marks.clean is not None and marks.clean.end >= lower:
         lower, name = marks.clean.end, "the clean mark"
     if last.end < lower:
         return LogCondition.DAMAGED, f"the log ends at {last.end}, below {name} at {lower}"
     if later_segment:
-        return LogCondition.DAMAGED, f"the log breaks off at {last.end}, before the end of a sealed segment"
+        return LogCondition.DAMAGED, f"the log ends at {last.end}, before the end of a sealed segment"
     if beyond.all_zero:
         if marks.clean is not None and marks.clean == last:
             return LogCondition.NORMAL, ""
         return LogCondition.CRASH, ""
     if max(beyond.hint, marks.floor.index) > last.index:
-        return LogCondition.DAMAGED, f"the entry at {last.end} is bad and was committed: a later entry says so"
+        return (
+            LogCondition.DAMAGED,
+            f"the entry at {last.end} is corrupt, and a later entry shows that it was committed",
+        )
     if beyond.last is not None and beyond.last.position - last.end > ENTRY_MAX_BYTES:
         return (
             LogCondition.DAMAGED,
-            f"the entry at {last.end} is bad, with good ones more than one sync group behind it",
+            f"the entry at {last.end} is corrupt, and valid entries follow more than one sync group after it",
         )
     if partial:
-        return LogCondition.TORN, f"a write at {last.end} arrived in part"
-    return LogCondition.SUSPECT, f"the entry at {last.end} is bad, and its bytes do not look like a torn write"
+        return LogCondition.TORN, f"torn write at {last.end}"
+    return LogCondition.SUSPECT, f"the entry at {last.end} is corrupt, and does not look like a torn write"
 
 
 async def recover(
     fs: FileSystem, marks: MarkValues, *, marks_lost: bool = False, machine_stayed_up: bool = False
 ) -> RecoveredLog:
-    """Read the log; `machine_stayed_up` since the last write to it (False: not known).
+    """Read and classify the log, without modifying it.
 
-    Raises `StoreRefused` (a newer format) and `OSError`; changes nothing.
+    Set `machine_stayed_up` if the machine is known not to have rebooted since the log's last write. Raises
+    `StoreRefused` (a newer format, another lineage) and `OSError`.
     """
     names = await fs.listdir(LOG_DIR)
     bases = [base for name in names if (base := segment_base(name)) is not None]
@@ -343,8 +363,8 @@ async def recover(
         return RecoveredLog(LogCondition.DAMAGED, damage.detail, damage=damage)
     if marks.lineage and first.lineage != marks.lineage:
         raise StoreRefused(
-            f"the log under {LOG_DIR}/ is of lineage {first.lineage:08x}, this store's is {marks.lineage:08x}: "
-            "the files of another replica group were put here"
+            f"the log under {LOG_DIR}/ has lineage {first.lineage:08x}, but this store has {marks.lineage:08x}: "
+            "the files belong to another replica group"
         )
     found = RecoveredLog(LogCondition.CRASH, terms=TermTable(first.base_index - 1, first.prev_term), last=first.prev)
     found.unused = unused
@@ -358,7 +378,9 @@ async def recover(
         if marks.suspect or marks_lost:
             found.result = LogCondition.SUSPECT
             found.detail = found.detail or (
-                "the marks file is unreadable" if marks_lost else "a tail was cut earlier and has not been made good"
+                "the marks file is unreadable"
+                if marks_lost
+                else "a tail was truncated earlier, and the replica has not caught up since"
             )
     return found
 
@@ -366,7 +388,7 @@ async def recover(
 def _without_files(marks: MarkValues, unused: list[str]) -> RecoveredLog:
     if not marks.lineage:
         return RecoveredLog(LogCondition.UNFORMED, unused=unused)
-    damage = Damage(1, 0, START, needs_install=True, detail="the log's files are gone")
+    damage = Damage(1, 0, START, needs_install=True, detail="the log's files are missing")
     return RecoveredLog(LogCondition.DAMAGED, damage.detail, damage=damage)
 
 
@@ -380,19 +402,19 @@ async def _read_header(fs: FileSystem, base: int) -> tuple[SegmentHeader | None,
 
 
 def _check_marks(found: RecoveredLog, marks: MarkValues) -> None:
-    """The entries that the marks name must be the ones in the log: an older copy of a file put back is damage."""
+    """Check that the entries in the marks match the log. A file that was replaced by an older copy is damage."""
     for name, mark in (("floor", marks.floor), ("clean mark", marks.clean)):
         if mark is None or not mark.index or mark.index <= found.segments[0].base_index - 1:
             continue
         segment = next((s for s in reversed(found.segments) if s.base_index <= mark.index), None)
         if segment is None or mark.index > segment.last_index or segment.crc_of(mark.index) != mark.crc:
             found.result = LogCondition.DAMAGED
-            found.detail = f"entry {mark.index} is not the one that the {name} names"
+            found.detail = f"entry {mark.index} does not match the {name}"
             found.damage = Damage(mark.index, mark.end, START, needs_install=True, detail=found.detail)
 
 
 class _Reader:
-    """Goes through the segments in order and fills in a `RecoveredLog`."""
+    """Reads the segments in order and fills in a `RecoveredLog`."""
 
     def __init__(
         self,
@@ -426,13 +448,13 @@ class _Reader:
                 found.unused.extend(segment_path(b) for b in self._bases[at:])
                 break
             else:
-                self._gap(f"the segment at {found.last.end} is missing, the next one begins at {base}")
+                self._gap(f"the segment at {found.last.end} is missing; the next one starts at {base}")
                 return
             if header is None and at > 0 and at == len(self._bases) - 1 and await self._empty(at, expected):
                 found.unused.append(segment_path(base))
                 break
             if header is not None and header != expected:
-                self._gap(f"segment {base} does not continue the one before it")
+                self._gap(f"segment {base} does not continue the previous one")
                 return
             if not intact:
                 found.headers_to_repair.append(expected)
@@ -453,7 +475,7 @@ class _Reader:
         return True
 
     async def _empty(self, at: int, header: SegmentHeader) -> bool:
-        """A segment that was prepared ahead and never written to."""
+        """Return whether a segment was only prepared and never written to."""
         file = await self._fs.open(segment_path(self._bases[at]))
         try:
             block = await file.pread(0, HEADER_BLOCK_BYTES)
@@ -463,7 +485,7 @@ class _Reader:
                 await file.aclose()
 
     async def _segment(self, at: int, header: SegmentHeader) -> bool:
-        """Read one segment; False when the log ends in it."""
+        """Read one segment. Return False if the log ends in it."""
         found = self._found
         after = self._blocks[at + 1][0] if at + 1 < len(self._blocks) else None
         if after is not None and after.base_position == header.base_position + header.segment_bytes:
@@ -479,7 +501,7 @@ class _Reader:
             if result.bad is None:
                 result.segment.grown = header.segment_bytes
                 if after is not None and after.prev != found.last:
-                    self._gap(f"segment {after.base_position} does not continue the one before")
+                    self._gap(f"segment {after.base_position} does not continue the previous one")
                     return False
                 return True
             beyond = await scan_beyond(file, header, result.segment.end)
@@ -493,7 +515,7 @@ class _Reader:
     async def _from_side(self, header: SegmentHeader, end: StoredEntryId) -> bool:
         found = self._found
         if end.end > self._marks.floor.end:
-            return False  # its bodies are to be checked
+            return False  # its bodies must be verified
         try:
             data = await read_whole(self._fs, side_path(header.base_position))
         except FileNotFoundError:
@@ -509,7 +531,7 @@ class _Reader:
         return True
 
     async def _end(self, at: int, result: Walk, beyond: Beyond) -> None:
-        """The chain broke off in this segment: say what that means."""
+        """Classify the end of the chain in this segment."""
         found = self._found
         assert result.bad is not None
         follower = await self._follower(at)
@@ -540,13 +562,13 @@ class _Reader:
         found.detail = detail
 
     async def _follower(self, at: int) -> SegmentHeader | None:
-        """The segment after this one if it was ever used."""
+        """Return the header of the next segment if it was ever used, else None."""
         if at + 1 == len(self._bases):
             return None
         header = self._blocks[at + 1][0]
         if header is not None:
             return header
-        # Its header block is unreadable or was never written. Valid entries in it tell that it was used.
+        # The header block is unreadable or was never written. Valid entries in the segment show that it was used.
         base = self._bases[at + 1]
         guess = SegmentHeader(self._first.lineage, self._first.segment_bytes, 0, base, 0, 0)
         file = await self._fs.open(segment_path(base))

@@ -1,8 +1,8 @@
-"""Retention: decides which segments may be removed, by age, at a certain hour or under disk pressure. Pure.
+"""The retention policy: pure functions that choose the segments to remove, by age, hour and disk pressure.
 
-Whole sealed segments, oldest first, never the newest two, and only what nobody can need: entries that are committed,
-dispatched, and at or below the *older* of the two snapshots. Settings are RocketMQ's `fileReservedTime`, `deleteWhen`
-and `diskMaxUsedSpaceRatio`.
+Only whole sealed segments are removed, oldest first, and never the newest two. Their entries must be committed,
+dispatched, and at or below the *older* of the two snapshots, so that nothing can need them. The settings are RocketMQ's
+`fileReservedTime`, `deleteWhen` and `diskMaxUsedSpaceRatio`.
 """
 
 from __future__ import annotations
@@ -15,48 +15,49 @@ from typing import Final
 __all__ = ["RetentionConfig", "SealedSegment", "expired"]
 
 KEEP_SEGMENTS: Final = 2
-"""Always keep this many segments, so that a follower that was away briefly can catch up by entries."""
+"""Always keep this many segments, so that a follower that was briefly offline can catch up from the log."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RetentionConfig:
-    """When segments go."""
+    """The settings that decide when segments are removed."""
 
     reserved_ms: int = 72 * 3600 * 1000
-    """Keep messages at least so long (`fileReservedTime`)."""
+    """The minimum time to keep messages (`fileReservedTime`)."""
     delete_hours: frozenset[int] = frozenset({4})
     """Hours of the day, local time, in which expired segments are removed (`deleteWhen`)."""
     disk_share_max: float = 0.75
-    """Above this share of the disk expired segments go at any hour (`diskMaxUsedSpaceRatio`)."""
+    """Above this disk usage, expired segments are removed at any hour (`diskMaxUsedSpaceRatio`)."""
     disk_share_force: float = 0.85
-    """Above this share the oldest segments go although they have not expired, as many as bring the disk below it."""
+    """Above this disk usage, the oldest segments are removed even if not expired, until usage is below it."""
     reserve_bytes: int = 256 << 20
-    """Room that producers may not fill (`diskReserveBytes`)."""
+    """Free space that producers may not use (`diskReserveBytes`)."""
 
     def reserve(self, disk_bytes: int) -> int:
-        """The reserve on a disk of this size: a twentieth of it at most."""
+        """Return the reserve for a disk of this size, which is at most 5% of it."""
         return min(self.reserve_bytes, disk_bytes // 20)
 
 
 @dataclass(frozen=True, slots=True)
 class SealedSegment:
-    """What the decision needs of a sealed segment."""
+    """The properties of a sealed segment that retention needs."""
 
     last_index: int
     newest_ms: int
     """Store time of its newest message."""
     share: float = 0.0
-    """Of the disk."""
+    """Its share of the disk's total size."""
     deleted: bool = False
-    """All its messages were deleted with their topics, or trimmed from them."""
+    """Whether all its messages were deleted with their topics, or trimmed from them."""
 
 
 def expired(
     segments: Sequence[SealedSegment], config: RetentionConfig, *, now_ms: int, used_share: float, removable: int
 ) -> int:
-    """How many of the sealed segments to remove now, oldest first.
+    """Return the number of sealed segments to remove now, oldest first.
 
-    `segments` are all sealed ones (the active one follows them); `removable`: newest index that nobody needs.
+    `segments` holds all sealed segments, which the active one follows. `removable` is the newest index that is no
+    longer needed.
     """
     may_go = max(0, len(segments) - (KEEP_SEGMENTS - 1))
     in_hours = datetime.fromtimestamp(now_ms / 1000).hour in config.delete_hours

@@ -1,7 +1,7 @@
-"""Reads of records that lie far apart in the log, such as timed messages in the order of their due times.
+"""Reads of records that are far apart in the log, such as timed messages in order of their due times.
 
 A checksum covers a whole entry, which may be a thousand times larger than one record. So the first read of an entry
-validates all of it and keeps a checksum of each block; later reads fetch and validate only the blocks that they need.
+validates all of it and keeps a checksum of each block. Later reads fetch and validate only the blocks that they need.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class ScatteredReads:
         self._bytes = 0
 
     async def read(self, position: int, size: int) -> bytes:
-        """Bytes inside one entry. Raises `LookupError`, `EntryDamaged` or `OSError`."""
+        """Return bytes of one entry. Raises `LookupError`, `EntryDamaged` or `OSError`."""
         log = self._log
         index = log.index_at(position)
         start = position - log.position_of(index)
@@ -57,7 +57,7 @@ class ScatteredReads:
         return entry.data[start : start + size]
 
     async def _read_blocks(self, index: int, start: int, size: int) -> bytes | None:
-        """None if the entry has no checksums yet, or the bytes do not match them."""
+        """Read and verify only the needed blocks. Return None if they have no checksums yet or do not match them."""
         known = self._checksums.get(index)
         if known is None:
             return None

@@ -1,22 +1,21 @@
-"""A segment, one file of the log (a 4 KiB header block, then entries), and its side file.
+"""A segment, which is one file of the log (a 4 KiB header block, then entries), its side file, and the term table.
 
-The header block lies outside the position space: `position = base position + file offset - 4096`. It names the lineage,
-the segment's base and the entry before it, so each segment can be verified alone. Two copies stand in the block, half a
-block apart: a bad sector is not the end of the segment.
+The header block is outside the position space: `position = base position + file offset - 4096`. It holds the lineage,
+the segment's base and the id of the previous entry, so each segment can be verified on its own. The block contains two
+copies, half a block apart, so that one bad sector does not lose the segment.
 
-A file grows in zero-filled, synced strips ahead of the writer (`log_files.py`). Recovery reads zero sectors as the mark
-of a write that never arrived, so a file never holds anything but zeros after its end.
+A file grows ahead of the writer in zero-filled, synced strips (`log_files.py`). Recovery treats zero sectors as the
+sign of a write that never reached the disk, so a file must hold only zeros after its end.
 
-**The side file**, `side/<base position>`, has what a start-up needs to know of a sealed segment, so that it does not
-read the whole log again: the segment's identity, where it ends, the start and header CRC of each entry, and where terms
-begin; one checksum over all of it. Disposable: missing, stale or bad, the segment's headers are walked instead and the
-file is written anew. It is written off the hot path after the segment was sealed, and removed durably before a
-truncation reopens the segment.
+**The side file**, `side/<base position>`, saves startup from rereading the whole log. For a sealed segment, it holds
+the segment's identity and end, the start and header CRC of each entry, and the start of each term, all under one
+checksum. It is disposable: if it is missing, stale or corrupt, the segment's entry headers are scanned instead and the
+file is rewritten. It is written in the background after the segment is sealed, and durably removed before a truncation
+reopens the segment.
 
-The term table: (term, first index, first position) for each term in the log.
-
-It answers `term_of(i)` by bisection without I/O, gives the last index of any term (matching and conflict hints of the
-append protocol), and doubles as the epoch list of the master-slave strategies. Terms never fall along the log.
+**The term table** holds (term, first index, first position) for each term in the log. It implements `term_of(i)` by
+bisection without I/O, and finds the last index of any term, for the matching and conflict hints of the append protocol.
+It also serves as the epoch list of the master-slave strategies. Terms never decrease along the log.
 """
 
 from __future__ import annotations
@@ -69,7 +68,7 @@ class TermTable:
         self._positions: list[int] = []
 
     def note(self, index: int, term: int, position: int) -> None:
-        """An entry was appended. Terms must not fall."""
+        """Record an appended entry. Terms must not decrease."""
         last = self._terms[-1] if self._terms else -1
         if term != last:
             assert term > max(last, self._base_term - 1), (term, last, self._base_term)
@@ -78,7 +77,10 @@ class TermTable:
             self._positions.append(position)
 
     def term_of(self, index: int) -> int:
-        """Term of an entry at or above the base; an index beyond the last has the last term (the caller checks)."""
+        """Return the term of an entry at or above the base.
+
+        An index past the last entry gets the last term, so the caller must check the bound.
+        """
         at = bisect_right(self._firsts, index) - 1
         if at >= 0:
             return self._terms[at]
@@ -87,7 +89,7 @@ class TermTable:
         raise LookupError(f"index {index} is before the log's base {self._base_index}")
 
     def last_index_of_term(self, term: int, last_index: int) -> int:
-        """Largest index whose term is at most `term`; the base index when all entries are newer."""
+        """Return the highest index whose term is at most `term`, or the base index if all entries are newer."""
         at = bisect_right(self._terms, term)
         return last_index if at == len(self._terms) else max(self._firsts[at] - 1, self._base_index)
 
@@ -96,17 +98,17 @@ class TermTable:
         del self._terms[at:], self._firsts[at:], self._positions[at:]
 
     def drop_to(self, base_index: int) -> None:
-        """The entries up to and including `base_index` are gone; it becomes the base."""
+        """Drop the entries up to and including `base_index`, which becomes the new base."""
         self._base_term = self.term_of(base_index)
         self._base_index = base_index
         at = bisect_left(self._firsts, base_index + 1)
         if at == len(self._firsts) or self._firsts[at] > base_index + 1:
-            at -= 1  # the term at hand began earlier: it stays
+            at -= 1  # keep the term that started earlier and continues past the base
         at = max(at, 0)
         del self._terms[:at], self._firsts[:at], self._positions[:at]
 
     def starts(self) -> Sequence[TermStart]:
-        """All terms, oldest first."""
+        """Return all terms, oldest first."""
         return [TermStart(*row) for row in zip(self._terms, self._firsts, self._positions, strict=True)]
 
 
@@ -127,7 +129,7 @@ def segment_path(base_position: int, directory: str = LOG_DIR) -> str:
 
 
 def segment_base(name: str) -> int | None:
-    """Base position from a file name; None for files that are not segments."""
+    """Return the base position in a file name, or None if it is not a segment's name."""
     return int(name) if len(name) == 20 and name.isascii() and name.isdigit() else None
 
 
@@ -146,7 +148,7 @@ class SegmentHeader:
         return StoredEntryId(self.base_index - 1, self.prev_term, self.prev_crc, self.base_position)
 
     def block(self) -> bytes:
-        """The 4 KiB as they stand in the file."""
+        """Return the 4 KiB header block as it is stored in the file."""
         head = _HEADER.pack(
             _MAGIC, _VERSION, self.segment_bytes, self.base_index, self.base_position,
             self.prev_term, self.prev_crc, self.lineage,
@@ -156,7 +158,7 @@ class SegmentHeader:
 
     @classmethod
     def parse(cls, block: bytes) -> tuple[SegmentHeader | None, bool]:
-        """The header, None when neither copy is good, and whether the whole block is as `block()` writes it.
+        """Return the header (None if both copies are bad), and whether the whole block equals its `block()`.
 
         Raises `StoreRefused` for a newer format.
         """
@@ -172,21 +174,23 @@ class SegmentHeader:
             if magic != _MAGIC:
                 continue
             if version != _VERSION:
-                raise StoreRefused(f"log segment of format {version}, this version reads {_VERSION}: use a newer trimq")
+                raise StoreRefused(
+                    f"a log segment has format {version}, but this version of trimq supports {_VERSION}; upgrade trimq"
+                )
             found = cls(lineage, size, index, position, term, prev_crc)
             break
         return found, found is not None and block == found.block()
 
     @classmethod
     def after(cls, prev: StoredEntryId, *, lineage: int, segment_bytes: int) -> SegmentHeader:
-        """The header of the segment that begins where `prev` ends."""
+        """Return the header of the segment that starts where `prev` ends."""
         assert prev.end % segment_bytes == 0, (prev, segment_bytes)
         return cls(lineage, segment_bytes, prev.index + 1, prev.end, prev.term, prev.crc)
 
 
 @dataclass(slots=True, eq=False)
 class Segment:
-    """What is kept in memory of one segment: two small numbers per entry."""
+    """The in-memory state of one segment, with two small numbers per entry."""
 
     header: SegmentHeader
     offsets: array[int] = field(default_factory=lambda: array("I"))
@@ -196,9 +200,9 @@ class Segment:
     end: int = 0
     """Relative end of the last entry."""
     grown: int = 0
-    """Relative end of what is allocated and, after `end`, zero-filled and synced."""
+    """Relative end of the allocated space. From `end` up to here, it is zero-filled and synced."""
     sided: bool = False
-    """Its side file is on the disk."""
+    """Whether its side file is on the disk."""
 
     @property
     def path(self) -> str:
@@ -214,7 +218,7 @@ class Segment:
 
     @property
     def last_index(self) -> int:
-        """Index of the last entry; `base_index - 1` when there is none."""
+        """Index of the last entry, or `base_index - 1` if there is none."""
         return self.header.base_index + len(self.offsets) - 1
 
     @property
@@ -226,11 +230,11 @@ class Segment:
         return self.end == self.header.segment_bytes
 
     def start_of(self, index: int) -> int:
-        """Relative start of an entry in this segment."""
+        """Return the relative start of an entry in this segment."""
         return self.offsets[index - self.header.base_index]
 
     def end_of(self, index: int) -> int:
-        """Relative end of an entry in this segment."""
+        """Return the relative end of an entry in this segment."""
         at = index - self.header.base_index + 1
         return self.offsets[at] if at < len(self.offsets) else self.end
 
@@ -238,11 +242,11 @@ class Segment:
         return self.crcs[index - self.header.base_index]
 
     def index_at(self, position: int) -> int:
-        """Index of the entry that contains `position`, which lies in this segment below its end."""
+        """Return the index of the entry that contains `position`, which must be in this segment and before its end."""
         return self.header.base_index + bisect_right(self.offsets, position - self.header.base_position) - 1
 
     def truncate(self, last_index: int) -> None:
-        """Forget the entries above `last_index`."""
+        """Drop the entries after `last_index`."""
         keep = last_index - self.header.base_index + 1
         if keep < len(self.offsets):
             self.end = self.offsets[keep]
@@ -260,7 +264,7 @@ def side_path(base_position: int) -> str:
 
 
 def pack_side(segment: Segment, terms: TermTable) -> bytes:
-    """The side file of a sealed segment."""
+    """Encode the side file of a sealed segment."""
     h = segment.header
     first, last = segment.base_index, segment.last_index
     starts = [(t.first_index, t.term) for t in terms.starts() if first < t.first_index <= last]
@@ -276,7 +280,7 @@ def pack_side(segment: Segment, terms: TermTable) -> bytes:
 
 
 def unpack_side(data: bytes, header: SegmentHeader, end: StoredEntryId) -> tuple[Segment, list[tuple[int, int]]] | None:
-    """The segment and its `(first index, term)` list, or None when the file does not fit header and end exactly."""
+    """Return the segment and its `(first index, term)` list, or None unless the file matches `header` and `end`."""
     if len(data) < _HEAD.size + 4 or struct.unpack(">I", data[-4:])[0] != crc32(memoryview(data)[:-4]):
         return None
     magic, version, position, index, term, crc, lineage, size, seg_end, count, term_count = _HEAD.unpack_from(data)

@@ -1,9 +1,9 @@
-"""Snapshots: the state of a replica at one entry, in one file, so that a restart need not dispatch the whole log again.
+"""Snapshots: a replica's state at one entry, in one file, so that a restart need not dispatch the whole log again.
 
-`meta/<index>`: header (lineage, and index, term, CRC and end of the entry it was taken at), then the machine's own
-snapshot and the bounds of every queue, one CRC over all of it. The indexes are sealed and synced first, so one file is
-the mark for state *and* index. Temporary name, sync, rename, sync of the directory; the newest two are kept, so that
-damage to one costs a longer redo and nothing else.
+`meta/<index>` holds a header (the lineage, and the index, term, CRC and end of that entry), the state machine's own
+snapshot, and the bounds of every queue, all under one CRC. The indexes are sealed and synced first, so this one file is
+the checkpoint for both the state *and* the indexes. It is written under a temporary name, synced and renamed, and then
+the directory is synced. The newest two are kept, so damage to one only costs a longer replay.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ KEEP: Final = 2
 _MAGIC: Final = 0x5451534E  # TQSN
 _VERSION: Final = 1
 _HEAD = struct.Struct(">IIIQQIQQQ")
-"""Magic, version, lineage, index, term, entry CRC, entry end, bytes of the machine's part, number of queues."""
+"""Magic, version, lineage, index, term, entry CRC, entry end, size of the state machine's part, number of queues."""
 _U32 = struct.Struct(">I")
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """What a file holds."""
+    """The content of a snapshot file."""
 
     lineage: int
     at: StoredEntryId
@@ -42,7 +42,7 @@ class Snapshot:
     ends: array[int]
 
     def pack(self) -> list[bytes]:
-        """The parts of the file."""
+        """Return the parts of the file."""
         parts = [
             _HEAD.pack(
                 _MAGIC, _VERSION, self.lineage, self.at.index, self.at.term, self.at.crc, self.at.end,
@@ -58,14 +58,16 @@ class Snapshot:
 
     @classmethod
     def unpack(cls, data: bytes) -> Snapshot | None:
-        """None when the bytes are damaged. Raises `StoreRefused` for a newer format."""
+        """Parse a snapshot, or return None if it is corrupt. Raises `StoreRefused` for a newer format."""
         if len(data) < _HEAD.size + 4 or crc32(data[:-4]) != _U32.unpack(data[-4:])[0]:
             return None
         magic, version, lineage, index, term, crc, end, size, count = _HEAD.unpack_from(data)
         if magic != _MAGIC or len(data) != _HEAD.size + size + count * 24 + 4:
             return None
         if version != _VERSION:
-            raise StoreRefused(f"snapshot of format {version}, this version reads {_VERSION}: use a newer trimq")
+            raise StoreRefused(
+                f"a snapshot has format {version}, but this version of trimq supports {_VERSION}; upgrade trimq"
+            )
         at = _HEAD.size + size
         columns = [unpack_column("Q", data[at + i * count * 8 : at + (i + 1) * count * 8]) for i in range(3)]
         return cls(lineage, StoredEntryId(index, term, crc, end), data[_HEAD.size : at], *columns)
@@ -76,7 +78,7 @@ def snapshot_path(index: int) -> str:
 
 
 async def list_snapshots(fs: FileSystem) -> list[int]:
-    """Indexes of the snapshot files, newest first. Makes the directory."""
+    """Return the indexes of the snapshot files, newest first. Creates the directory if needed."""
     await fs.mkdir(META_DIR)
     await fs.sync_dir("")
     names = [name for name in await fs.listdir(META_DIR) if len(name) == 20 and name.isdigit()]
@@ -84,17 +86,17 @@ async def list_snapshots(fs: FileSystem) -> list[int]:
 
 
 async def read_snapshot(fs: FileSystem, index: int) -> Snapshot | None:
-    """The snapshot at `index`, None when it is damaged. Raises `StoreRefused`, `OSError`."""
+    """Return the snapshot at `index`, or None if it is corrupt. Raises `StoreRefused` or `OSError`."""
     return Snapshot.unpack(await read_whole(fs, snapshot_path(index)))
 
 
 async def write_snapshot(fs: FileSystem, snapshot: Snapshot) -> None:
-    """Write it durably."""
+    """Write a snapshot atomically and durably."""
     await write_whole(fs, snapshot_path(snapshot.at.index), snapshot.pack())
 
 
 async def remove_old(fs: FileSystem) -> list[int]:
-    """Keep the newest two; returns their indexes, newest first."""
+    """Delete all but the newest two snapshots, and return their indexes, newest first."""
     found = await list_snapshots(fs)
     for index in found[KEEP:]:
         await fs.unlink(snapshot_path(index))

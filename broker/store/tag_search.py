@@ -1,4 +1,4 @@
-"""Finds a topic's messages by tag. The queue index has each message's tag hash, so no further index is kept."""
+"""Search of a topic's messages by tag. The queue index has each message's tag hash, so no extra index is needed."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from trimq.message.tags import tags_code
 __all__ = ["SCAN_MAX", "ScanTooLong", "TagSearch"]
 
 SCAN_MAX: Final = 10_000_000
-"""The most index entries that one search examines."""
+"""The maximum number of index entries that one search examines."""
 _STEP: Final = 4_096
 _READ_BYTES: Final = 1 << 20
 
 
 class ScanTooLong(Exception):
-    """The time range holds more than `SCAN_MAX` messages, too few of them with the tag."""
+    """The time range holds more than `SCAN_MAX` messages, and too few of them have the tag."""
 
 
 class TagSearch:
@@ -36,9 +36,9 @@ class TagSearch:
         self._scanned = 0
 
     async def positions(self, before: int, limit: int) -> list[int]:
-        """The highest log positions below `before` that may have the tag, descending: the caller compares.
+        """Return the highest log positions below `before` that may have the tag, descending.
 
-        Raises `ScanTooLong`, `OSError` and `StoreError`.
+        The caller compares the real tags. Raises `ScanTooLong`, `OSError` or `StoreError`.
         """
         best: list[int] = []
         for key in self._keys:
@@ -49,13 +49,13 @@ class TagSearch:
                 oldest, found = await self._scan(key, start, high)
                 best = heapq.nlargest(limit, [*best, *(each for each in found if each < before)])
                 if len(best) == limit and oldest <= best[-1] and key not in self._store.queues.compacted:
-                    break  # compaction aside, positions fall with offsets
+                    break  # without compaction, lower offsets have lower positions
                 high = start
             await trio.lowlevel.checkpoint()
         return best
 
     async def _scan(self, key: int, start: int, end: int) -> tuple[int, list[int]]:
-        """The position of offset `start` (0 if unknown), and those with the tag's hash in `[start, end)`."""
+        """Return the position of offset `start` (0 if unknown), and the positions in `[start, end)` with the tag hash."""
         await trio.lowlevel.checkpoint()
         self._scanned += end - start
         if self._scanned > SCAN_MAX:
@@ -70,7 +70,7 @@ class TagSearch:
         return words[0] if words else 0, [position for position, code in pairs if code == self._code]
 
     async def _read(self, key: int, start: int, end: int) -> list[int]:
-        """The same by reading the records, where compaction or retention has outdated the index."""
+        """Find the positions by reading the records, if compaction or retention has made the index stale."""
         positions: list[int] = []
         while start < end:
             found = await self._store.get_from_disk(key, start, end - start, _READ_BYTES, {self._code})

@@ -1,19 +1,19 @@
-"""Tiering: a file system whose sealed files may lie in an object store, and are read from there.
+"""Tiering: a file system whose sealed files may be moved to an object store, and are then read from there.
 
-A file that has moved leaves a **stub**, `<path>.tier`: its object's name, a checksum for each block, and the bytes at
-its two ends that a start reads. `TieredFiles` lists and opens it under its old name, so log and indexes stay as they
-are, and a replica starts while its tier is away.
+A moved file leaves a **stub**, `<path>.tier`, with its object's name, a checksum for each block, and the bytes at its
+start and end that are read on startup. `TieredFiles` lists and opens it under its old name. So the log and the indexes
+need no changes, and a replica can start while its tier is unavailable.
 
-**A move, and what a power cut leaves.** The blocks are summed, the owner checks the content, the object is written and
-read back, the stub is made durable, and only then the file goes. Where both are found, the file counts. Whoever changes
-a file that has moved (a log that is cut back) gets it back on the disk first.
+**Crash safety of a move.** The blocks are checksummed, the file's owner verifies the content, the object is written and
+read back, and the stub is made durable. Only then is the file deleted. If both the file and its stub exist, the file
+wins. A moved file is fetched back to the disk before it is modified, as when the log is truncated.
 
-**Objects** are named `<cluster>/<group>/<lineage>/<folder>-<file>-<digest>@<replica>`, so that no writer replaces other
-content. Each replica has its own, and deletes them by one rule: no stub names them, and its log begins after them.
-Segments are equal on all replicas: a block that is damaged is read from another replica's object.
+**Objects** are named `<cluster>/<group>/<lineage>/<folder>-<file>-<digest>@<replica>`, so that no writer overwrites
+different content. Each replica has its own objects, and deletes one only if no stub refers to it and the replica's log
+starts after it. Segments are identical on all replicas, so a damaged block is read from another replica's object.
 
-Trouble in the tier is a `TierError`, never a fault of the log. After one failure all reads fail at once until `probe`
-has had an answer, so readers of old messages cannot occupy the workers that others need.
+A tier failure is a `TierError`, never a fault of the log. After one failure, all reads fail immediately until `probe`
+succeeds, so that readers of old messages cannot tie up the workers that other requests need.
 """
 
 from __future__ import annotations
@@ -44,43 +44,43 @@ T = TypeVar("T")
 STAGING_DIR: Final = "install"
 STUB: Final = ".tier"
 SPARE_PATH: Final = "tier-spare"
-"""Becomes the next stub, so that a segment can leave a disk that is full."""
+"""A preallocated file that becomes the next stub, so that a segment can be moved off a full disk."""
 SPARE_BYTES: Final = 32 << 10
 RECALL_PATH: Final = "tier-recall"
 
 SEGMENT_BLOCK_BYTES: Final = 1 << 20
 INDEX_BLOCK_BYTES: Final = 64 << 10
-"""What is fetched and checked at once."""
+"""The unit of fetching and verifying."""
 SEGMENT_HEAD_BYTES: Final = 8 << 10
-"""The header block, and of the first segment entry 1, with which a new member begins."""
+"""Covers the header block and, in the first segment, entry 1, from which a new member starts."""
 COPY_BYTES: Final = 4 << 20
 CACHE_BLOCKS: Final = 32
 READ_S: Final = 4.0
-"""A tier that takes longer for a block is away. Below what the broker gives a request."""
+"""The timeout for one block, after which the tier counts as unavailable. Shorter than the broker's request timeout."""
 UPKEEP_S: Final = 60.0
-"""The same for a list, a deletion, and each `COPY_BYTES` of a move."""
+"""The timeout for a listing, a deletion, and each `COPY_BYTES` of a move."""
 
 Read = Callable[[int, int], Awaitable[bytes]]
-"""Gives bytes by offset and size."""
+"""A function that reads bytes by offset and size."""
 
 
 class ObjectStore(Protocol):
-    """A folder or a bucket. Every call raises `OSError`, and can be cancelled."""
+    """A directory or a bucket. Every call may raise `OSError`, and can be cancelled."""
 
     async def put(self, name: str, size: int, read: Read) -> None:
-        """Store an object whole or not at all; durable on return."""
+        """Store an object atomically. It is durable on return."""
         ...
 
     async def get(self, name: str, at: int, size: int) -> bytes:
-        """As many of these bytes as there are; none of an object that is missing."""
+        """Return up to `size` bytes at offset `at`. A missing object reads as empty."""
         ...
 
     async def names(self, prefix: str) -> list[str]:
-        """The objects whose names begin so, and have no further `/`."""
+        """Return the object names that start with `prefix` and have no further `/`."""
         ...
 
     async def delete(self, name: str) -> None:
-        """Twice is harmless."""
+        """Delete an object. Deleting it twice is harmless."""
         ...
 
 
@@ -89,12 +89,12 @@ class TierConfig:
     objects: ObjectStore
     replica: str
     local_bytes: int
-    """What log and indexes may take of the disk before their oldest files move."""
+    """The disk space that the log and the indexes may use before their oldest files are moved."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Stub:
-    """One that is damaged stands for an empty file, which log and indexes know for damage."""
+    """The local remainder of a moved file. A corrupt stub reads as an empty file, which is detected as damage."""
 
     name: str = ""
     size: int = 0
@@ -112,7 +112,7 @@ class _Stub:
         return cls(*cbor2.loads(data[4:])) if data[4:] and data[:4] == crc32(data[4:]).to_bytes(4) else cls()
 
     def holds(self, at: int, size: int, data: bytes) -> bool:
-        """Whether these are the file's bytes from the block at `at` on."""
+        """Return whether `data` matches the file's checksums, starting with the block at `at`."""
         return len(data) == size and self.sums.startswith(_sums(data, self.block_bytes), at // self.block_bytes * 4)
 
 
@@ -126,63 +126,63 @@ def _folder(path: str) -> str:
 
 
 async def stubs_of(disk: FileSystem) -> list[str]:
-    """The paths of the files that have a stub."""
+    """Return the paths of the files that have a stub."""
     folders = [name for name in await disk.listdir("") if name in (LOG_DIR, INDEX_DIR, KEY_DIR, STAGING_DIR)]
     paths = [f"{folder}/{name}" for folder in folders for name in await disk.listdir(folder)]
     return [path.removesuffix(STUB) for path in paths if path.endswith(STUB)]
 
 
 class TieredFiles:
-    """The `FileSystem` of a store that has a tier. `load` comes first."""
+    """The `FileSystem` of a store that has a tier. Call `load` first."""
 
     def __init__(self, disk: FileSystem, config: TierConfig, cluster: str, group: str) -> None:
         self.disk = disk
         self.config = config
         self.moved: dict[str, _Stub] = {}
         self.away = ""
-        """Why the tier is not asked at the moment."""
+        """The reason why the tier currently counts as unavailable, or "" if it is available."""
         self.damaged: set[str] = set()
-        """Objects that were found missing or changed since the start."""
+        """The objects that were found missing or corrupt since startup."""
         self.errors = self.read_bytes = 0
         self._objects = config.objects
         self._home = f"{cluster}/{group}"
         self._blocks: dict[tuple[str, int], bytes] = {}
         self._fetching: dict[tuple[str, int], trio.Event] = {}
         self._leaving: set[str] = set()
-        """Files on their way, which nobody has touched since they set out."""
+        """The files that are being moved, and have not been touched since their move started."""
         self._upkeep = trio.Lock()
-        """Held while objects come or go."""
+        """Held while objects are written, recalled or deleted."""
         self._switch = trio.Lock()
-        """Held while a stub takes the place of a file."""
+        """Held while a stub replaces a file."""
 
     async def load(self) -> None:
-        """Read the stubs. The tier is not asked."""
+        """Read the stubs, without contacting the tier."""
         for path in await stubs_of(self.disk):
             try:
                 await (await self.disk.open(path)).aclose()
             except FileNotFoundError:
                 self.moved[path] = _Stub.unpack(await read_whole(self.disk, path + STUB))
                 if not self.moved[path].name:
-                    log.error("a stub is damaged; its file counts as empty", extra={"path": path + STUB})
+                    log.error("a stub is damaged; treating its file as empty", extra={"path": path + STUB})
             else:
                 await self._drop_stub(path)
         await self._make_spare()
 
     @property
     def stub_bytes(self) -> int:
-        """What the files that have moved still take of the disk."""
+        """The disk space that the stubs of moved files use."""
         return sum(len(stub.sums) + len(stub.head) + len(stub.tail) for stub in self.moved.values())
 
     # -- the file system -----------------------------------------------------------------------------------------------
 
     async def open(self, path: str, *, create: bool = False) -> File:
-        if _folder(path) in (INDEX_DIR, KEY_DIR) and not create:  # sealed, so only read
+        if _folder(path) in (INDEX_DIR, KEY_DIR) and not create:  # sealed, so read-only
             return self.reader(path)
         await self._touch(path)
         return self.reader(path) if path in self.moved else await self.disk.open(path, create=create)
 
     def reader(self, path: str) -> File:
-        """See `broker.store.fs.Moving`."""
+        """See `broker.store.fs.MovableFiles`."""
         return _Anywhere(self, path)
 
     async def listdir(self, path: str) -> list[str]:
@@ -205,7 +205,7 @@ class TieredFiles:
     async def unlink(self, path: str) -> None:
         await self._touch(path)
         if path in self.moved:
-            await self._unlink_file(path)  # of a move that failed at its end
+            await self._unlink_file(path)  # left by a move that failed at its end
             await self._drop_stub(path)
         else:
             await self.disk.unlink(path)
@@ -220,7 +220,7 @@ class TieredFiles:
         return await offload(self.disk, work)
 
     async def _touch(self, path: str) -> None:
-        """A file may change: its move ends first, or is called off."""
+        """Before a file is changed, wait for its move to finish or abort the move."""
         if path in self._leaving:
             async with self._switch:
                 self._leaving.discard(path)
@@ -230,7 +230,7 @@ class TieredFiles:
             await self.disk.unlink(path)
 
     async def _drop_stub(self, path: str) -> None:
-        await self.disk.sync_dir(_folder(path))  # what takes its place
+        await self.disk.sync_dir(_folder(path))  # make the stub's replacement durable first
         await self.disk.unlink(path + STUB)
         self.damaged.discard(self.moved.pop(path, _Stub()).name)
         await self.disk.sync_dir(_folder(path))
@@ -238,7 +238,7 @@ class TieredFiles:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     async def read(self, path: str, at: int, size: int) -> bytes:
-        """Bytes of a file, wherever it is. Raises `TierError`, and the disk's `OSError`."""
+        """Read from a file, whether local or in the tier. Raises `TierError`, or the disk's `OSError`."""
         if path not in self.moved:
             try:
                 async with aclosing(await self.disk.open(path)) as file:
@@ -258,7 +258,7 @@ class TieredFiles:
 
     async def _block(self, path: str, stub: _Stub, at: int) -> bytes:
         key = stub.name, at
-        while key in self._fetching:  # consumers of many queues want the same block
+        while key in self._fetching:  # consumers of many queues share one fetch
             await self._fetching[key].wait()
         data = self._blocks.pop(key, None)
         if data is None:
@@ -286,7 +286,9 @@ class TieredFiles:
                     self._note_damage(name)
                     names += [each for each in await self._objects.names(name.rpartition("@")[0]) if each != name]
         self.errors += 1
-        raise TierDamaged(path, f"{stub.name} is missing in the tier, or damaged from byte {at} on: put a copy back")
+        raise TierDamaged(
+            path, f"{stub.name} is missing from the tier, or damaged from byte {at}; restore it from a copy"
+        )
 
     def _note_damage(self, name: str) -> None:
         if name not in self.damaged:
@@ -295,27 +297,30 @@ class TieredFiles:
 
     @asynccontextmanager
     async def _requesting(self, seconds: float, *, reading: bool = True) -> AsyncIterator[trio.CancelScope]:
-        """Around calls of the tier. One that is only full, or forbids writing, is not away."""
+        """Apply a timeout to tier calls, and turn their errors into `TierError`.
+
+        Only a failed read marks the tier as unavailable. A tier that is merely full or read-only can still be read.
+        """
         try:
             with trio.fail_after(seconds) as scope:
                 yield scope
         except (OSError, trio.TooSlowError) as error:
             self.errors += 1
-            why = str(error) or f"no answer within {seconds:g} s"
+            why = str(error) or f"no response within {seconds:g} s"
             if not reading:
-                raise TierError(f"the tier {self._objects} cannot be changed: {why}") from None
+                raise TierError(f"cannot write to the tier {self._objects}: {why}") from None
             if not self.away:
-                log.error("the tier is away", extra={"tier": str(self._objects), "error": why})
-            self.away = f"the tier {self._objects} is away: {why}"
+                log.error("the tier is unavailable", extra={"tier": str(self._objects), "error": why})
+            self.away = f"the tier {self._objects} is unavailable: {why}"
             raise TierError(self.away) from None
 
     async def probe(self) -> None:
-        """Find out whether the tier answers. Raises `TierError`."""
+        """Check whether the tier responds. Raises `TierError`."""
         async with self._requesting(READ_S):
             await self._objects.get(next((stub.name for stub in self.moved.values() if stub.name), "probe"), 0, 1)
         if self.away:
             self.away = ""
-            log.warning("the tier is back", extra={"tier": str(self._objects)})
+            log.warning("the tier is available again", extra={"tier": str(self._objects)})
 
     # -- moving --------------------------------------------------------------------------------------------------------
 
@@ -327,9 +332,10 @@ class TieredFiles:
         ends: tuple[int, int] = (SEGMENT_HEAD_BYTES, 0),
         check: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Move a sealed file to the tier, unless somebody changes it meanwhile. Raises `OSError`, and as `check`.
+        """Move a sealed file to the tier, unless it is modified meanwhile.
 
-        `ends`: so many bytes of its beginning and of its end stay here.
+        `ends` gives the numbers of bytes at its start and end that are kept in the stub. Raises `OSError`, and whatever
+        `check` raises.
         """
         self._leaving.add(path)
         try:
@@ -337,11 +343,11 @@ class TieredFiles:
                 async with aclosing(await self.disk.open(path)) as file:
                     stub = await self._describe(path, file, lineage, *ends)
                     if check is not None:
-                        await check()  # after the sums: what rots later does not fit them
+                        await check()  # after checksumming, so that later corruption fails the checksums
                     await self._copy(file, stub)
                 async with self._switch:
                     if path in self._leaving:
-                        with trio.CancelScope(shield=True):  # waits for the disk only
+                        with trio.CancelScope(shield=True):  # waits only for the disk
                             await self._put_stub(path, stub)
         finally:
             self._leaving.discard(path)
@@ -365,7 +371,7 @@ class TieredFiles:
             for at in range(0, stub.size, COPY_BYTES):
                 scope.relative_deadline, size = UPKEEP_S, min(COPY_BYTES, stub.size - at)
                 if not stub.holds(at, size, await self._objects.get(stub.name, at, size)):
-                    raise OSError(errno.EIO, f"{stub.name} does not read back as it was written")
+                    raise OSError(errno.EIO, f"{stub.name} differs from the original when read back")
 
     async def _put_stub(self, path: str, stub: _Stub) -> None:
         data = stub.pack()
@@ -383,11 +389,11 @@ class TieredFiles:
         log.info("moved to the tier", extra={"object": stub.name, "bytes": stub.size})
 
     async def _make_spare(self) -> None:
-        with suppress(OSError):  # without one, the next stub needs room of its own
+        with suppress(OSError):  # without a spare, the next stub needs free space
             await write_whole(self.disk, SPARE_PATH, [bytes(SPARE_BYTES)])
 
     async def recall(self, path: str) -> File:
-        """Open a file on the disk; one that has moved comes back first."""
+        """Open a file on the local disk, first fetching it from the tier if it has moved."""
         async with self._upkeep:
             if (stub := self.moved.get(path)) is not None:
                 async with aclosing(await self.disk.open(RECALL_PATH, create=True)) as file:
@@ -400,7 +406,7 @@ class TieredFiles:
         return await self.disk.open(path)
 
     async def sweep(self, lineage: int, first_index: int, first_position: int) -> None:
-        """Delete this replica's objects from before its log's beginning, and report those that it misses."""
+        """Delete this replica's objects from before the start of its log, and report any that are missing."""
         prefix = f"{self._home}/{lineage:08x}/"
         async with self._upkeep, self._requesting(UPKEEP_S, reading=False) as scope:
             needed = {stub.name for stub in self.moved.values() if stub.name.startswith(prefix)}
@@ -418,7 +424,7 @@ class TieredFiles:
 
 
 class _Anywhere:
-    """A file wherever it is at the moment. It holds nothing open, and each change is durable at once."""
+    """A handle for a file that may be local or in the tier. It holds nothing open, and every change is synced."""
 
     def __init__(self, files: TieredFiles, path: str) -> None:
         self._files = files
@@ -430,7 +436,7 @@ class _Anywhere:
     async def write(self, at: int, parts: Sequence[bytes], *, sync: bool) -> None:
         data = b"".join(parts)
         if self._path in self._files.moved and await self.pread(at, len(data)) == data:
-            return  # a recovery without marks writes the whole log once more, for which the disk has no room
+            return  # a recovery without marks rewrites the whole log, which would not fit on the disk
         async with aclosing(await self._files.recall(self._path)) as file:
             await file.write(at, parts, sync=True)
 
