@@ -9,7 +9,7 @@ are:
 
 Guarantees:
 
-- The order of admission is the order in the log. A rejected request (`Refused`, `NotLeading`, `Busy`) has no effect.
+- Admission order is log order. A rejected request (`Refused`, `NotLeading`, `Overloaded`) has no effect.
 - A duplicate of a message that is in the log or in flight is not stored again. Its response is never sent before the
   first copy is committed.
 - A success response is sent only for a committed entry. Consumer offsets and `apply` wait until the entry is *applied*.
@@ -115,8 +115,8 @@ class Admission:
     async def apply(self, ops: Sequence[Op]) -> None:
         """Write ops and wait until they are applied on this replica.
 
-        Raises `Refused`, `Busy` or `NotLeading` if they definitely have no effect, and `OutcomeUnknown` if they may
-        have one. If the call is cancelled, they may or may not take effect, and the outcome is not reported.
+        Raises `Refused`, `Overloaded` or `NotLeading` if they definitely have no effect, and `OutcomeUnknown` if they
+        may have one. If the call is cancelled, they may or may not take effect, and the outcome is not reported.
         """
         done = trio.Event()
         outcomes: list[WriteOutcome] = []
@@ -188,7 +188,7 @@ class Admission:
     def group_ops(
         self, name: str, settings: Mapping[str, Scalar] | None = None, *, retry_queues: int = 1, unit: bool = False
     ) -> list[Op]:
-        """Return the ops that create a consumer group and its retry topic, or update it. Write them without yielding."""
+        """Return the ops that create or update a consumer group, with its retry topic. Write them without yielding."""
         return create_group(self.view.tables, name, settings, retry_queues=retry_queues, unit=unit)
 
     def ensure_topic(self, name: bytes, *, default_topic: bytes = b"TBW102", default_queues: int = 4) -> Topic:
@@ -257,7 +257,7 @@ class Admission:
             response=response,
         )
         if taken:
-            self.leader_term.offsets_pend()
+            self.leader_term.signal_pending_offsets()
 
     @property
     def fenced(self) -> bool:

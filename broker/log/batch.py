@@ -42,7 +42,7 @@ from trimq.remoting.server import Replies
 if TYPE_CHECKING:
     from broker.histogram import PutTimes
     from broker.log.leader_view import LeaderView
-    from broker.log.resends import Unheard
+    from broker.log.resends import ResponseTracker
     from broker.metadata.state import GroupState
     from trimq.env import Clock
 
@@ -334,7 +334,7 @@ class Term:
         view: LeaderView,
         last: StoredEntryId,
         commits: CommitBuffer,
-        unheard: Unheard,
+        unheard: ResponseTracker,
         owner: SourceOwner,
         clock: Clock,
         *,
@@ -370,8 +370,8 @@ class Term:
         """Return a batch with capacity for `size` bytes and `count` records. Raises `Refused` or `Overloaded`."""
         batches, owner = self.batches, self._owner
         # Skip the check while only one batch is open: the amount in flight changes per batch, not per message.
-        asks = batches.current is None or batches.closed_bytes
-        if asks and (batches.closed_bytes > QUEUED_BYTES_MAX or not owner.has_capacity):
+        check_capacity = batches.current is None or batches.closed_bytes
+        if check_capacity and (batches.closed_bytes > QUEUED_BYTES_MAX or not owner.has_capacity):
             if owner.shortage:
                 raise TooFewInSync(owner.shortage)
             raise Overloaded("the replication backlog is full")

@@ -54,8 +54,8 @@ __all__ = [
     "PendingSend",
     "StoredAt",
     "identified",
+    "matching_record",
     "place_of",
-    "resembling",
     "same_id",
     "stamped",
     "stamps",
@@ -99,7 +99,7 @@ class StoredAt(NamedTuple):
     position: int
 
 
-def resembling(
+def matching_record(
     raw: Buffer, *, topic: bytes, body: Buffer, properties: bytes, flag: int, reconsume_times: int
 ) -> Record | None:
     """Return the record in `raw` if it matches the message being sent, else None."""
@@ -111,13 +111,13 @@ def resembling(
         record.topic == topic
         and record.reconsume_times == reconsume_times
         and record.flag == flag
-        and (record.properties == properties or _lasting(record.properties) == _lasting(properties))
+        and (record.properties == properties or _stable_properties(record.properties) == _stable_properties(properties))
         and record.body == body
     )
     return record if same else None
 
 
-def _lasting(properties: bytes) -> set[bytes]:
+def _stable_properties(properties: bytes) -> set[bytes]:
     """Return the properties as a set, without those that the broker sets for each attempt.
 
     This makes a retry of a delayed or half message compare equal. A set is needed because Go's client writes properties

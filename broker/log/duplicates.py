@@ -20,7 +20,7 @@ from broker.log.dedup import (
     PendingSend,
     StoredAt,
     identified,
-    resembling,
+    matching_record,
 )
 from broker.log.leader_term import LeaderTerm
 from broker.log.requests import (
@@ -75,7 +75,7 @@ class Duplicates:
         put_all: PutAll,
         put_elements: Callable[[PutMessage, Elements, Response | None], None],
     ) -> None:
-        self.on_same_id: Callable[[int, int], None] = _nobody_counts
+        self.on_same_id: Callable[[int, int], None] = _ignore_counts
         """Called for sends with a recently stored unique id, with the numbers of messages deduplicated and stored."""
         self._leader_term = leader_term
         self._state = leader_term.state
@@ -111,7 +111,10 @@ class Duplicates:
         return listed, keys
 
     def new_keys(self, term: Term, keys: list[int | None]) -> list[int | None]:
-        """Return the id keys before the first that is in the window or occurs twice, or `keys` itself if all are new."""
+        """Return the id keys before the first that is in the window or occurs twice.
+
+        If all are new, the result is `keys` itself.
+        """
         if len(keys) > 1:  # fast path: nearly always all are new, which set operations show quickly
             distinct = {*keys} - {None}
             if len(distinct) + keys.count(None) == len(keys) and not term.view.has_any_id(distinct):
@@ -226,12 +229,12 @@ class Duplicates:
             if resend.follows_acknowledgement(suspect):
                 continue
             position = suspect.position
-            raw = known[position] if position in known else self._leader_term.record_now(position)
+            raw = known[position] if position in known else self._leader_term.cached_record(position)
             if raw is None:
                 if position not in known:
                     unread.append(position)
                 continue  # without the record, there is no proof that it is the same message
-            record = resembling(
+            record = matching_record(
                 raw,
                 topic=head.topic,
                 body=element.body,
@@ -388,5 +391,5 @@ class Duplicates:
             self._respond_late(send, None)
 
 
-def _nobody_counts(duplicates: int, stored: int) -> None:
+def _ignore_counts(duplicates: int, stored: int) -> None:
     """The default of `on_same_id`."""

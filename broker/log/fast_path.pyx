@@ -508,12 +508,12 @@ cdef bint _json_header(const uint8_t* at, const uint8_t* end, Send* send, Fields
     return at + 1 == end and seen & 7 == 7
 
 
-cdef object _key_of(const Text* text, bytes topic, int32_t reconsume_times, careful_key):
+cdef object _key_of(const Text* text, bytes topic, int32_t reconsume_times, fallback_key):
     cdef bytes unique = PyBytes_FromStringAndSize(<const char*>text.unique, text.unique_size)
     cdef uint64_t key = 0
     if id_key(topic, unique, reconsume_times, &key):
         return key
-    return careful_key(topic, unique, reconsume_times)
+    return fallback_key(topic, unique, reconsume_times)
 
 
 # -- the run ----------------------------------------------------------------------------------------------------------
@@ -542,7 +542,7 @@ cdef class SendRun:
 
         Bodies may have at most `body_max` bytes. `stamp` holds the properties that are added to every record.
         """
-        cdef Py_ssize_t number, room = 0, limit
+        cdef Py_ssize_t number, capacity = 0, limit
         cdef uint8_t* text
         _stamp_size(stamp)
         self._stamp = stamp
@@ -556,9 +556,9 @@ cdef class SendRun:
         if not limit:
             return
         for number in range(limit):
-            room += max(0, _header_size(self._frames[number]))
+            capacity += max(0, _header_size(self._frames[number]))
         self._sends = <Send*>PyMem_Malloc(limit * sizeof(Send))
-        self._texts = <uint8_t*>PyMem_Malloc(room + 1)
+        self._texts = <uint8_t*>PyMem_Malloc(capacity + 1)
         if self._sends == NULL or self._texts == NULL:
             raise MemoryError
         text = self._texts
@@ -675,15 +675,15 @@ cdef class SendRun:
             send.record_size = LEAST + name.size + send.text.body_size + send.text.properties_size + send.text.added
             self.count += 1
 
-    def keys(self, careful_key):
-        """Return the id key of each send, or None if it has no unique id. `careful_key` handles long ids."""
+    def keys(self, fallback_key):
+        """Return the id key of each send, or None if it has no unique id. `fallback_key` handles long ids."""
         cdef list found = [None] * self.count
         cdef Py_ssize_t number
         cdef Send* send
         for number in range(self.count):
             send = &self._sends[number]
             if send.text.unique_size:
-                found[number] = _key_of(&send.text, self.topics[send.topic], send.reconsume_times, careful_key)
+                found[number] = _key_of(&send.text, self.topics[send.topic], send.reconsume_times, fallback_key)
         return found
 
     def sequences(self):
@@ -783,11 +783,11 @@ cdef class SendRun:
             + PyBytes_GET_SIZE(before_opaque) + PyBytes_GET_SIZE(after) + 64
         )
         cdef bytes fields = b""
-        cdef Py_ssize_t room = most * (end - first) + 1
+        cdef Py_ssize_t capacity = most * (end - first) + 1
         if self._fields is not None:
             for fields in self._fields[first:end]:
-                room += len(fields)
-        cdef uint8_t* frames = <uint8_t*>PyMem_Malloc(room)
+                capacity += len(fields)
+        cdef uint8_t* frames = <uint8_t*>PyMem_Malloc(capacity)
         if frames == NULL:
             raise MemoryError
         cdef uint8_t* to = frames
@@ -932,13 +932,13 @@ cdef class RecordBatch:
     def __len__(self):
         return self._count
 
-    def keys(self, bytes topic, int32_t reconsume_times, careful_key):
+    def keys(self, bytes topic, int32_t reconsume_times, fallback_key):
         """Return the id key of each element, or None if it has no unique id."""
         cdef list found = [None] * self._count
         cdef Py_ssize_t number
         for number in range(self._count):
             if self._texts[number].unique_size:
-                found[number] = _key_of(&self._texts[number], topic, reconsume_times, careful_key)
+                found[number] = _key_of(&self._texts[number], topic, reconsume_times, fallback_key)
         return found
 
     def records(self, list ids, bytes topic, int32_t queue_id, int64_t queue_offset, int64_t position,

@@ -20,7 +20,7 @@ from broker.log.leader_view import LeaderView, QueueEnds
 from broker.log.metadata_ops import CreationRules
 from broker.log.offset_commits import CommitBuffer, OffsetCounters, ProvisionalOffsets
 from broker.log.requests import NO_HOST, Response, SendResponses, failure_frame
-from broker.log.resends import TermTails, Unheard
+from broker.log.resends import ResponseTracker, TermTails
 from broker.metadata.ops import queue_of, tid_of
 from broker.replication.base import NO_LEADER, EntryFate, NotLeading, WriteOutcome
 from broker.replication.receipts import Receipts
@@ -131,10 +131,10 @@ class LeaderTerm:
     async def scan(self, term: int, entries: AsyncIterator[Entry]) -> None:
         """Build a new leader's view, yielding every 256 KiB. If cancelled, only the partial view remains."""
         view = self._scanned = LeaderView(self.state, self._queues)
-        self._tails.succeeded(self.clock.wall_ms())
+        self._tails.became_leader(self.clock.wall_ms())
         silence_ms = self.owner.silence_ms
         if silence_ms is not None:
-            self._tails.broke_off(self.clock.wall_ms() - silence_ms)
+            self._tails.leader_went_silent(self.clock.wall_ms() - silence_ms)
         async for entry in entries:
             for _ in view.absorb(entry):
                 await trio.lowlevel.checkpoint()
@@ -152,7 +152,7 @@ class LeaderTerm:
             view,
             last,
             CommitBuffer(view, self.statistics.offsets),
-            Unheard(last.end, self._tails, view.earlier, self.clock),
+            ResponseTracker(last.end, self._tails, view.earlier, self.clock),
             self.owner,
             self.clock,
             lineage_tag=self.log.lineage,
@@ -191,7 +191,7 @@ class LeaderTerm:
             self.present.commits.due = True
             self.owner.wake()
 
-    def offsets_pend(self) -> None:
+    def signal_pending_offsets(self) -> None:
         """Signal that a consumer offset is waiting for an entry."""
         if self.leading.commits.due:
             self.owner.wake()
@@ -228,7 +228,7 @@ class LeaderTerm:
         response.responded_ms = self.clock.wall_ms()
         response.reply.send(frame)
 
-    def record_now(self, position: int) -> bytes | memoryview | None:
+    def cached_record(self, position: int) -> bytes | memoryview | None:
         """Return the record at `position`, or None if it is not in memory."""
         for batch in self._batches(self.leading):
             if position in batch:

@@ -44,7 +44,7 @@ __all__ = ["PlainSends"]
 Take = Callable[[ReplyTo, Sequence[bytes], int], int]
 DeferAll = Callable[[Iterable[tuple[bytes, int, bytes, int, int]]], list[PutMessage]]
 
-_MOST = 1_024
+_LOOKAHEAD_MAX = 1_024
 """The maximum number of sends to parse ahead.
 
 After a send that is not plain, the limit drops to one and then doubles. Such sends often come in a row, for example a
@@ -73,7 +73,7 @@ class PlainSends:
         self._idle = idle
         self._defer = defer
         self._took = took
-        self._most = _MOST
+        self._lookahead = _LOOKAHEAD_MAX
 
     @property
     def take(self) -> Take | None:
@@ -104,9 +104,9 @@ class PlainSends:
         assert make_run is not None
         if not self._idle():
             return None
-        run = make_run(frames, first, self._most, self._config.max_message_bytes, self._sends.stamp)
+        run = make_run(frames, first, self._lookahead, self._config.max_message_bytes, self._sends.stamp)
         if not run.count:
-            self._most = 1
+            self._lookahead = 1
             return None
         return run
 
@@ -160,7 +160,7 @@ class PlainSends:
                     after = places[first + step - done][2] if first + step < end else batch.at
                     term.unheard.add(places[first - done][2], after, response)
             done = end
-        self._most = min(2 * self._most, _MOST) if done else 1
+        self._lookahead = min(2 * self._lookahead, _LOOKAHEAD_MAX) if done else 1
         for topic, messages, size in run.by_topic(done):
             self._took(messages, size, topic.decode())
         return done

@@ -45,7 +45,7 @@ from trimq.env import Clock
 from trimq.message.record import Record
 from trimq.remoting.server import ReplyTo
 
-__all__ = ["LOSS_MS", "PATIENCE_MS", "Resend", "Suspect", "TermTails", "Unheard"]
+__all__ = ["LOSS_MS", "PATIENCE_MS", "Resend", "ResponseTracker", "Suspect", "TermTails"]
 
 _KEPT_MS: Final = 10_000
 """Minimum time to track a response after its entry was opened: long enough to settle, plus `LOSS_MS`."""
@@ -55,7 +55,7 @@ _DISCONNECTED_MAX: Final = 4_096
 _PORT_BYTES: Final = 4
 _ACKNOWLEDGED_MAX: Final = 8
 """Limit on earlier messages with one id that remain suspects only because their responses were forwarded."""
-_ON_ITS_WAY_MS: Final = 250
+_IN_TRANSIT_MS: Final = 250
 """The time that a response may take to reach its client. A leader that goes silent may have been partitioned sooner."""
 
 
@@ -102,7 +102,7 @@ class Resend:
         self._receipts = receipts
 
     def follows_acknowledgement(self, suspect: Suspect) -> bool:
-        """Return whether the suspect was acknowledged in time on this connection. If so, its record need not be read."""
+        """Return whether the suspect was acknowledged in time on this connection. If so, its record is not read."""
         same_connection = suspect.sender is not None and suspect.sender.response.reply is self._reply
         return same_connection and not suspect.silent_ms and not self._receipts
 
@@ -198,9 +198,9 @@ class TermTails:
             # A replica that is catching up applies old entries late. The log shows that their responses are old too.
             hints, responded_long_ago = self._hints, 0
             hints.append((log_ms, commit_hint))
-            while log_ms - hints[0][0] > _ON_ITS_WAY_MS:
+            while log_ms - hints[0][0] > _IN_TRANSIT_MS:
                 responded_long_ago = hints.popleft()[1]
-            while now_ms - responded[0][0] > _ON_ITS_WAY_MS or responded[0][3] <= responded_long_ago:
+            while now_ms - responded[0][0] > _IN_TRANSIT_MS or responded[0][3] <= responded_long_ago:
                 responded.popleft()
             self._open.clear()
             self._responded_end = end
@@ -209,13 +209,17 @@ class TermTails:
         while self._open and self._open[0][0] <= commit_hint:
             self._responded_end = self._open.popleft()[1]
 
-    def broke_off(self, heard_ms: int) -> None:
-        """Record that the leader went silent after its last message at `heard_ms`."""
-        late = [start for responded_ms, start, _, _ in self._responded_runs if heard_ms - responded_ms < _ON_ITS_WAY_MS]
+    def leader_went_silent(self, last_contact_ms: int) -> None:
+        """Record that the leader went silent after its last message at `last_contact_ms`."""
+        late = [
+            start
+            for responded_ms, start, _, _ in self._responded_runs
+            if last_contact_ms - responded_ms < _IN_TRANSIT_MS
+        ]
         if late:
             self._tails.append((late[0], self._responded_runs[-1][2]))
 
-    def succeeded(self, now_ms: int) -> None:
+    def became_leader(self, now_ms: int) -> None:
         """Record that this replica is the next leader."""
         responded = self._responded_runs
         self.relaying = (
@@ -246,7 +250,7 @@ class _Entry(NamedTuple):
     ranges: list[_Range]
 
 
-class Unheard:
+class ResponseTracker:
     """Tracks which responses clients may have missed, for this term and the tails of earlier terms. One per term.
 
     Times are from this replica's wall clock. Log time is never used, because it may come from a predecessor's faster
@@ -286,7 +290,7 @@ class Unheard:
             range(first, end)
             for entry in self._entries
             for first, end, response, _ in entry.ranges
-            if (response.responded_ms is None or now_ms - response.responded_ms <= _ON_ITS_WAY_MS)
+            if (response.responded_ms is None or now_ms - response.responded_ms <= _IN_TRANSIT_MS)
             and through(response.reply)
         )
 

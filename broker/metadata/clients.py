@@ -67,10 +67,10 @@ class _Subscribed(Protocol):
 
 def wanted_of(subscriptions: Iterable[_Subscribed]) -> dict[str, tuple[str, str]]:
     """Return topic → (expression type, normalised expression). `B || A` and `A||B` give the same result."""
-    return {each.topic: (each.expression_type or "TAG", _spelled(each)) for each in subscriptions}
+    return {each.topic: (each.expression_type or "TAG", _normalised(each)) for each in subscriptions}
 
 
-def _spelled(subscription: _Subscribed) -> str:
+def _normalised(subscription: _Subscribed) -> str:
     text = subscription.expression.strip()
     if subscription.expression_type not in ("", "TAG"):
         return text
@@ -213,7 +213,7 @@ class Consumer:
         return self._wanted
 
     def follow(self, known: Consumer, given: Mapping[str, DeclaredSubscription] | None) -> bool:
-        """Inherit the subscriptions of this connection's `known` member, updated by `given`. Return True on a change."""
+        """Inherit the subscriptions of `known`, updated by `given`. Return whether the member changed."""
         self.subscriptions = known.subscriptions
         changed = given is not None and _replace(self.subscriptions, given)
         self._wanted = None if changed else known._wanted

@@ -549,7 +549,7 @@ def _open_payload(payload: bytes | memoryview) -> tuple[int, Raw]:
     version, log_time, content = raw
     if version != FORMAT:
         raise NewerVersion(
-            f"control payload version {version!r} was written by a newer version of trimq; this version supports {FORMAT}"
+            f"control payload version {version!r} was written by a newer version of trimq; expected {FORMAT}"
         )
     if type(log_time) is not int or log_time < 0:
         raise ControlError("control payload is not [version, time, ops]")

@@ -49,7 +49,7 @@ class PopView(Protocol):
     def drop_group(self, gid: int) -> None: ...
 
 
-class _Applies(ABC):
+class _PopTableBase(ABC):
     """The logic for applying ops, shared by both tables. They differ only in how they access a queue."""
 
     __slots__ = ()
@@ -140,7 +140,7 @@ def _raise(offsets: OffsetsView, gid: int, key: int, offset: int) -> None:
         offsets.put(gid, key, offset)
 
 
-class PopTable(_Applies):
+class PopTable(_PopTableBase):
     """The applied table."""
 
     __slots__ = ("_batches", "_modes", "_queues")
@@ -244,7 +244,7 @@ class PopTable(_Applies):
         self._modes = {(topic, group): (mode, share) for topic, group, mode, share in data["modes"]}
 
 
-class PopOverlay(_Applies):
+class PopOverlay(_PopTableBase):
     """The table as it will be once everything in flight is applied: modified copies over the applied table."""
 
     __slots__ = ("_base", "_batches", "_log", "_modes", "_queues", "_stamp")

@@ -51,7 +51,7 @@ class SequenceRun(NamedTuple):
 
 
 class ProducerState(NamedTuple):
-    """The state of one producer. Invariant: `floor <= next`, and every run ends above `floor` and at or below `next`."""
+    """One producer's state. Invariant: `floor <= next`, and every run ends above `floor` and at or below `next`."""
 
     epoch: int
     next: int

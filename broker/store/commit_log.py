@@ -83,7 +83,7 @@ class CommitLog(CommitLogReader):
         self.tail_truncated = False
         """Whether the last recovery truncated torn or suspect bytes at the end of the log."""
         self._busy = False
-        self._withdrawn = False
+        self._clean_mark_cleared = False
         self._lineage_marked = False
         self._closed = False
 
@@ -158,7 +158,7 @@ class CommitLog(CommitLogReader):
         self._check_chain(entries)
         self._begin_write()
         try:
-            await self._withdraw_clean()
+            await self._clear_clean_mark()
             at, count = 0, len(entries)
             size = self.segment_bytes
             while at < count:
@@ -204,7 +204,7 @@ class CommitLog(CommitLogReader):
             at = 0
         need = last.end - segment.base_position
         if segment.grown < need:
-            await files.room(segment, need)
+            await files.wait_for_space(segment, need)
         writer = await files.writer(segment.base_position)
         await writer.write(at, parts, sync=sync)
         self._wrote(segment, group, sync=sync)
@@ -225,7 +225,7 @@ class CommitLog(CommitLogReader):
         writer = self._files.prompt_writers.get(base)
         if (
             writer is None
-            or not (self._withdrawn and self._lineage_marked)
+            or not (self._clean_mark_cleared and self._lineage_marked)
             or segment.full
             or not segment.end
             or last.position // size != base // size
@@ -308,18 +308,18 @@ class CommitLog(CommitLogReader):
             raise LogUnusable("another task is already writing to the log")
         self._busy = True
 
-    async def _withdraw_clean(self) -> None:
+    async def _clear_clean_mark(self) -> None:
         """Durably clear the clean mark, before the first write after opening."""
-        if not self._withdrawn:
+        if not self._clean_mark_cleared:
             await self.marks.put(clean=None)
-            self._withdrawn = True
+            self._clean_mark_cleared = True
 
     async def mark_clean(self) -> None:
         """Sync the log and durably mark it as cleanly stopped. This must be the last call before closing."""
         self._check_no_fault()
         if self.formed:
             await self.sync()
-            self._withdrawn = False
+            self._clean_mark_cleared = False
             await self.marks.put(clean=self.last)
 
     async def quiet(self) -> None:
@@ -345,7 +345,7 @@ class CommitLog(CommitLogReader):
         self._begin_write()
         try:
             with trio.CancelScope(shield=True):
-                await self._withdraw_clean()
+                await self._clear_clean_mark()
                 async with self._files.layout:
                     await self._truncate_files(target)
         except OSError as error:

@@ -68,7 +68,7 @@ cdef extern from * nogil:
     void start_writeback(int fd, off_t at, off_t size)
 
 cdef enum:
-    BEHIND = 1 << 20        # writeback of unsynced data is started in chunks of this size
+    WRITEBACK_BYTES = 1 << 20  # writeback of unsynced data is started in chunks of this size
     IOV_MAX = 1024          # Linux's UIO_MAXIOV
 
 
@@ -134,7 +134,7 @@ cdef void* _run(void* argument) noexcept nogil:
     cdef Job* job
     cdef int error, fault = 0
     cdef uint64_t one = 1
-    cdef off_t behind, set_out = 0
+    cdef off_t writeback_end, writeback_start = 0
     while True:
         pthread_mutex_lock(&queue.lock)
         while queue.first == NULL and not queue.closing:
@@ -153,11 +153,11 @@ cdef void* _run(void* argument) noexcept nogil:
         if job.sync:
             fault = error
         job.error = error
-        behind = 0 if job.sync else job.at & -<off_t>BEHIND
+        writeback_end = 0 if job.sync else job.at & -<off_t>WRITEBACK_BYTES
         write(queue.notify, &one, sizeof(one))
-        if behind > set_out:    # only a hint to shorten the next sync, which reports any errors
-            start_writeback(queue.fd, set_out, behind - set_out)
-            set_out = behind
+        if writeback_end > writeback_start:    # only a hint to shorten the next sync, which reports any errors
+            start_writeback(queue.fd, writeback_start, writeback_end - writeback_start)
+            writeback_start = writeback_end
 
 
 @cython.final

@@ -176,7 +176,7 @@ class EntryDispatcher:
         self._allowed = 0
         self._idle = False
         """Whether the task is waiting for more entries."""
-        self._met: Exception | None = None
+        self._pending_error: Exception | None = None
         """An error from `_feed_now` for the task to raise."""
         self._wake = trio.Event()
         self._moved: trio.Event | None = None
@@ -214,7 +214,7 @@ class EntryDispatcher:
                 if entry.index <= limit:
                     self.feed(entry)
         except Exception as error:
-            self._met = error
+            self._pending_error = error
             return False
         self._idle = True
         self._notify()
@@ -237,8 +237,8 @@ class EntryDispatcher:
         log = self._log
         try:
             while True:
-                if self._met is not None:
-                    raise self._met
+                if self._pending_error is not None:
+                    raise self._pending_error
                 limit = min(self._allowed, log.last.index)
                 if self.index >= limit:
                     self._wake = trio.Event()

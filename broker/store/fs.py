@@ -352,18 +352,18 @@ class _Writer:
         except BaseException:
             self._close_counter()
             raise
-        self._under_way: deque[tuple[bool, Done]] = deque()
+        self._in_progress: deque[tuple[bool, Done]] = deque()
         self._closed = False
         trio.lowlevel.spawn_system_task(self._listen)
 
     @property
     def idle(self) -> bool:
-        return not self._under_way
+        return not self._in_progress
 
     def begin(self, at: int, parts: Sequence[bytes], done: Done, *, sync: bool) -> None:
         """Queue a write. `done` is called in a later pass of the event loop."""
         self._thread.put(at, parts, sync)
-        self._under_way.append((sync, done))
+        self._in_progress.append((sync, done))
 
     async def write(self, at: int, parts: Sequence[bytes], *, sync: bool) -> None:
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -395,12 +395,12 @@ class _Writer:
         with suppress(trio.ClosedResourceError):
             while not self._closed:
                 await trio.lowlevel.wait_readable(self._event)
-                if self._under_way:  # otherwise the event may already be closed
+                if self._in_progress:  # otherwise the event may already be closed
                     self._notify()
 
     def _notify(self) -> None:
         for code in self._thread.ended():
-            sync, done = self._under_way.popleft()
+            sync, done = self._in_progress.popleft()
             error = OSError(code, os.strerror(code)) if code else None
             if sync and error is not None:
                 self.fault = error

@@ -259,17 +259,17 @@ class KeyIndex:
     async def _merge(self, lineage: int) -> None:
         """Merge adjacent files of one size class while there are enough, so that frequent snapshots leave few files."""
         while (at := self._mergeable()) is not None:
-            pieces = self._sealed[at : at + MERGE_FILES]
-            columns = KeySealing(pieces[0].first, pieces[-1].last, array("I"), array("I"), array("Q"))
+            sources = self._sealed[at : at + MERGE_FILES]
+            columns = KeySealing(sources[0].first, sources[-1].last, array("I"), array("I"), array("Q"))
             try:
-                for piece in pieces:
-                    await self._read_into(piece, columns)
+                for source in sources:
+                    await self._read_into(source, columns)
             except IndexDamaged:
                 return  # the next lookup there finds the damage and rebuilds the file
             merged = await self._write(columns, lineage)
             self._sealed[at : at + MERGE_FILES] = [merged]
-            for piece in pieces:
-                await self._fs.unlink(piece.path)
+            for source in sources:
+                await self._fs.unlink(source.path)
 
     def _mergeable(self) -> int | None:
         return find_mergeable([(each.path, each.count) for each in self._sealed], self.moved, MERGE_ENTRIES_MAX)

@@ -164,7 +164,7 @@ class LogFiles:
             and segment.grown - segment.end < min(self.strip_bytes, self.segment_bytes) // 2
         )
 
-    async def room(self, segment: Segment, end: int) -> None:
+    async def wait_for_space(self, segment: Segment, end: int) -> None:
         """Wait until the file is zero-filled up to relative `end`. Raises `NoSpace`."""
         while segment.grown < end:
             await self._more("the log")
@@ -226,7 +226,7 @@ class LogFiles:
         for segment in reversed(self.segments[:-1]):
             if segment.grown < self.segment_bytes:
                 return lambda: self._grow(segment, self.segment_bytes)
-            if not segment.sided:
+            if not segment.has_side_file:
                 return lambda: self._write_side(segment)
         return None
 
@@ -282,7 +282,7 @@ class LogFiles:
     async def _write_side(self, segment: Segment) -> None:
         await self.fs.mkdir(SIDE_DIR)
         await write_whole(self.fs, side_path(segment.base_position), [self._pack(segment)])
-        segment.sided = True
+        segment.has_side_file = True
 
     async def drop_side(self, segment: Segment) -> None:
         """Durably remove a side file, because its segment is about to change."""
@@ -291,5 +291,5 @@ class LogFiles:
         except FileNotFoundError:
             return
         finally:
-            segment.sided = False
+            segment.has_side_file = False
         await self.fs.sync_dir(SIDE_DIR)

@@ -150,7 +150,7 @@ class CommitLogReader:
     def sealed_segments(self) -> list[SegmentInfo]:
         """Return all segments but the newest, oldest first."""
         return [
-            SegmentInfo(s.base_index, s.last_index, s.base_position, s.end_position, s.sided)
+            SegmentInfo(s.base_index, s.last_index, s.base_position, s.end_position, s.has_side_file)
             for s in self._segments[:-1]
         ]
 
@@ -173,13 +173,13 @@ class CommitLogReader:
         """Return one or more recent entries from `index`, or None if the first is not in memory."""
         return self._recent.run(index, max_bytes)
 
-    def at_hand(self, index: int) -> Entry | None:
+    def cached_entry(self, index: int) -> Entry | None:
         """Return an entry if it is in memory, else None."""
         return self._recent.get(index) or self._cold.get(index)
 
     def cached_bytes(self, position: int, size: int) -> memoryview | None:
         """Return bytes of one entry if it is in memory, else None. Raises `LookupError` outside the log."""
-        entry = self.at_hand(self.index_at(position))
+        entry = self.cached_entry(self.index_at(position))
         if entry is None:
             return None
         start = position - entry.position
@@ -190,7 +190,7 @@ class CommitLogReader:
         """Return the record at a position if it is in memory. The caller must know that a record starts there."""
         if not self.first_position <= position < self.last.end:
             return None
-        entry = self.at_hand(self.index_at(position))
+        entry = self.cached_entry(self.index_at(position))
         if entry is None:
             return None
         start = position - entry.position
@@ -217,10 +217,10 @@ class CommitLogReader:
             entry = self._recent.get(index) or self._cold.get(index)
             if entry is not None:
                 return entry
-            under_way = self._loading.get(index)
-            if under_way is None:
+            in_progress = self._loading.get(index)
+            if in_progress is None:
                 break
-            await under_way.wait()  # consumers of many queues share one read; if it fails, try it here
+            await in_progress.wait()  # consumers of many queues share one read; if it fails, try it here
         done = self._loading[index] = trio.Event()
         try:
             entries = await self._read_disk(index, ahead_bytes)
@@ -266,7 +266,7 @@ class CommitLogReader:
             return b""
 
     async def _read_disk(self, index: int, max_bytes: int) -> list[Entry]:
-        return self._truncate_entries(index, *await self._read_span(index, max_bytes))
+        return self._parse_span(index, *await self._read_span(index, max_bytes))
 
     async def _read_span(self, index: int, max_bytes: int) -> tuple[Segment, int, bytes]:
         """Read unverified entries of one segment from `index`. Return (segment, index after them, bytes)."""
@@ -288,7 +288,7 @@ class CommitLogReader:
                 continue
             return segment, end_index, data
 
-    def _truncate_entries(self, index: int, segment: Segment, end_index: int, data: bytes) -> list[Entry]:
+    def _parse_span(self, index: int, segment: Segment, end_index: int, data: bytes) -> list[Entry]:
         entries: list[Entry] = []
         start = segment.start_of(index)
         for i in range(index, end_index):

@@ -719,7 +719,7 @@ class MessageStore:
         return min((position for position in positions if position is not None), default=None)
 
     async def _newest_ms(self, last_index: int) -> int:
-        """Return the store time of the newest message at or before an entry. Cached, as sealed segments never change."""
+        """Return the store time of the newest message at or before an entry. Cached per sealed segment."""
         known = self._segment_times.get(last_index)
         if known is not None:
             return known

@@ -560,14 +560,14 @@ class QueueIndex:
             queue = self._queues.get(run.key)
             if queue is not None:
                 queue.sealed = max(queue.sealed, run.first + len(run.words) // UNIT_WORDS)
-        self._cool()
+        self._evict_sealed()
         await self._merge(lineage)
 
     async def _write(self, runs: list[UnitRun], first: int, last: int, lineage: int) -> IndexSegment:
         parts = await offload(self._fs, partial(pack_segment, runs, lineage=lineage, first=first, last=last))
         return await IndexSegment.write(self._fs, parts, first=first, last=last)
 
-    def _cool(self) -> None:
+    def _evict_sealed(self) -> None:
         keep = max(HOT_UNITS_MIN, HOT_UNITS // max(1, len(self._queues)))
         for queue in self._queues.values():
             boundary = min(queue.sealed, queue.end - keep)
@@ -578,21 +578,21 @@ class QueueIndex:
     async def _merge(self, lineage: int) -> None:
         """Merge adjacent files of one size class, newest first, while there are enough of them."""
         while (at := self._mergeable()) is not None:
-            pieces = self._segments[at : at + MERGE_FILES]
+            sources = self._segments[at : at + MERGE_FILES]
             by_key: dict[int, UnitRun] = {}
             try:
-                for piece in pieces:
-                    for run in await piece.runs():
+                for source in sources:
+                    for run in await source.runs():
                         before = by_key.setdefault(run.key, run)
                         if before is not run:
                             _join(by_key, before, run)
             except IndexDamaged:
                 return  # the next read there finds the damage and rebuilds the file
             runs = [by_key[key] for key in sorted(by_key)]
-            merged = await self._write(runs, pieces[0].first, pieces[-1].last, lineage)
+            merged = await self._write(runs, sources[0].first, sources[-1].last, lineage)
             self._segments[at : at + MERGE_FILES] = [merged]
-            for piece in pieces:
-                await self._fs.unlink(piece.path)
+            for source in sources:
+                await self._fs.unlink(source.path)
 
     def _mergeable(self) -> int | None:
         return find_mergeable([(each.path, each.unit_count) for each in self._segments], self.moved, MERGE_UNITS_MAX)

@@ -534,7 +534,7 @@ class _Reader:
         """Classify the end of the chain in this segment."""
         found = self._found
         assert result.bad is not None
-        follower = await self._follower(at)
+        follower = await self._next_used_header(at)
         outcome, detail = classify(
             last=found.last,
             beyond=beyond,
@@ -561,7 +561,7 @@ class _Reader:
             found.damage = Damage(first, found.last.end, found.last, detail=detail)
         found.detail = detail
 
-    async def _follower(self, at: int) -> SegmentHeader | None:
+    async def _next_used_header(self, at: int) -> SegmentHeader | None:
         """Return the header of the next segment if it was ever used, else None."""
         if at + 1 == len(self._bases):
             return None

@@ -59,10 +59,10 @@ def expired(
     `segments` holds all sealed segments, which the active one follows. `removable` is the newest index that is no
     longer needed.
     """
-    may_go = max(0, len(segments) - (KEEP_SEGMENTS - 1))
+    candidates = max(0, len(segments) - (KEEP_SEGMENTS - 1))
     in_hours = datetime.fromtimestamp(now_ms / 1000).hour in config.delete_hours
     count, left = 0, used_share
-    for segment in segments[:may_go]:
+    for segment in segments[:candidates]:
         if segment.last_index > removable:
             break
         old = segment.deleted or now_ms - segment.newest_ms >= config.reserved_ms

@@ -45,7 +45,7 @@ class ScatteredReads:
         log = self._log
         index = log.index_at(position)
         start = position - log.position_of(index)
-        entry = log.at_hand(index)
+        entry = log.cached_entry(index)
         if entry is None:
             if (data := await self._read_blocks(index, start, size)) is not None:
                 return data

@@ -201,7 +201,7 @@ class Segment:
     """Relative end of the last entry."""
     grown: int = 0
     """Relative end of the allocated space. From `end` up to here, it is zero-filled and synced."""
-    sided: bool = False
+    has_side_file: bool = False
     """Whether its side file is on the disk."""
 
     @property
@@ -294,7 +294,7 @@ def unpack_side(data: bytes, header: SegmentHeader, end: StoredEntryId) -> tuple
     offsets = unpack_column("I", data[at : at + 4 * count])
     crcs = unpack_column("I", data[at + 4 * count : at + 8 * count])
     starts = [_TERM.unpack_from(data, at + 8 * count + i * _TERM.size) for i in range(term_count)]
-    segment = Segment(header, offsets, crcs, seg_end, size, sided=True)
+    segment = Segment(header, offsets, crcs, seg_end, size, has_side_file=True)
     if StoredEntryId(segment.last_index, starts[-1][1], crcs[-1], segment.end_position) != end or not segment.full:
         return None
     return segment, starts

@@ -55,7 +55,7 @@ class TagSearch:
         return best
 
     async def _scan(self, key: int, start: int, end: int) -> tuple[int, list[int]]:
-        """Return the position of offset `start` (0 if unknown), and the positions in `[start, end)` with the tag hash."""
+        """Return the position of offset `start` (0 if unknown), and those in `[start, end)` with the tag hash."""
         await trio.lowlevel.checkpoint()
         self._scanned += end - start
         if self._scanned > SCAN_MAX:

@@ -145,7 +145,7 @@ class TieredFiles:
         """The objects that were found missing or corrupt since startup."""
         self.errors = self.read_bytes = 0
         self._objects = config.objects
-        self._home = f"{cluster}/{group}"
+        self._prefix = f"{cluster}/{group}"
         self._blocks: dict[tuple[str, int], bytes] = {}
         self._fetching: dict[tuple[str, int], trio.Event] = {}
         self._leaving: set[str] = set()
@@ -183,7 +183,7 @@ class TieredFiles:
 
     def reader(self, path: str) -> File:
         """See `broker.store.fs.MovableFiles`."""
-        return _Anywhere(self, path)
+        return _TieredFile(self, path)
 
     async def listdir(self, path: str) -> list[str]:
         return sorted({name.removesuffix(STUB) for name in await self.disk.listdir(path)})
@@ -357,7 +357,7 @@ class TieredFiles:
         block_bytes = SEGMENT_BLOCK_BYTES if label.startswith(LOG_DIR) else INDEX_BLOCK_BYTES
         size = await file_size(file)
         sums = b"".join([_sums(await file.pread(at, COPY_BYTES), block_bytes) for at in range(0, size, COPY_BYTES)])
-        name = f"{self._home}/{lineage:08x}/{label}-{hashlib.sha256(sums).hexdigest()[:16]}@{self.config.replica}"
+        name = f"{self._prefix}/{lineage:08x}/{label}-{hashlib.sha256(sums).hexdigest()[:16]}@{self.config.replica}"
         return _Stub(name, size, block_bytes, sums, await file.pread(0, head), await file.pread(size - tail, tail))
 
     async def _copy(self, file: File, stub: _Stub) -> None:
@@ -407,7 +407,7 @@ class TieredFiles:
 
     async def sweep(self, lineage: int, first_index: int, first_position: int) -> None:
         """Delete this replica's objects from before the start of its log, and report any that are missing."""
-        prefix = f"{self._home}/{lineage:08x}/"
+        prefix = f"{self._prefix}/{lineage:08x}/"
         async with self._upkeep, self._requesting(UPKEEP_S, reading=False) as scope:
             needed = {stub.name for stub in self.moved.values() if stub.name.startswith(prefix)}
             found = set(await self._objects.names(prefix))
@@ -423,7 +423,7 @@ class TieredFiles:
                     await self._objects.delete(name)
 
 
-class _Anywhere:
+class _TieredFile:
     """A handle for a file that may be local or in the tier. It holds nothing open, and every change is synced."""
 
     def __init__(self, files: TieredFiles, path: str) -> None:
