@@ -43,20 +43,20 @@ RIGHTS: Final = {
 }
 
 Rights = list[tuple[str, str]]
-"""Resource and action."""
+"""A list of (resource, action) pairs."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class Rule:
-    """Allows or denies actions on a resource, such as `Pub` on `Topic:orders`."""
+    """A rule that allows or denies actions on a resource, such as `Pub` on `Topic:orders`."""
 
     resource: str
     actions: tuple[str, ...]
     allow: bool
     sources: tuple[str, ...]
-    """The client addresses that it applies to; empty for all."""
+    """The client addresses that the rule applies to, or empty for all."""
     default: bool
-    """It applies only where no other rule does."""
+    """Whether the rule applies only when no other rule matches."""
 
     def __str__(self) -> str:
         sources = f" from {','.join(self.sources)}" if self.sources else ""
@@ -66,31 +66,31 @@ class Rule:
 
 @dataclass(frozen=True, slots=True)
 class Secret:
-    """The age of a valid secret."""
+    """The age and last use of one of an account's valid secrets."""
 
     since_ms: int
     unused_ms: int
-    """For an older secret, the time since its last use; -1 if the current leader has seen none."""
+    """For an older secret, the time since its last use, or -1 if the current leader has not seen it used."""
 
 
 @dataclass(frozen=True, slots=True)
 class Account:
-    """An account, as the first replica group that has it reports it, with the rules of all."""
+    """An account as reported by the first replica group that has it, with the rules from all replica groups."""
 
     name: str
     admin: bool
     enabled: bool
     secrets: Sequence[Secret]
-    """The newest first. Empty from Apache's brokers, which do not report them."""
+    """Newest first. Empty for Apache RocketMQ brokers, which do not report secrets."""
     rules: Sequence[Rule]
     brokers: Sequence[str]
     missing: Sequence[str]
-    """The replica groups that do not have it."""
+    """The replica groups that do not have the account."""
 
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """One replica group's decision, and the rule behind it."""
+    """One replica group's authorization decision, and the reason for it."""
 
     broker: str
     allowed: bool
@@ -120,10 +120,10 @@ class AccountChange:
 
 
 class AccountAdmin(AdminBase):
-    """The calls of `Admin` for accounts."""
+    """The account methods of `Admin`."""
 
     async def accounts(self, *, broker: str | None = None) -> list[Account]:
-        """All accounts, by name; with `broker`, as that replica group has them."""
+        """Return all accounts, sorted by name. With `broker`, read only that replica group."""
 
         async def read(target: str) -> tuple[list[UserInfo], list[AclInfo]]:
             users = await self.session.request(target, RequestCode.AUTH_LIST_USER)
@@ -141,7 +141,7 @@ class AccountAdmin(AdminBase):
         return [_account(each, rules.get(f"User:{name}", ()), found) for name, each in sorted(copies.items())]
 
     async def account(self, name: str, *, broker: str | None = None) -> Account | None:
-        """One account; None if it does not exist."""
+        """Return an account, or None if it does not exist."""
 
         async def read(target: str) -> tuple[UserInfo | None, AclInfo | None]:
             user = await _user_at(self.session, target, name)
@@ -162,9 +162,10 @@ class AccountAdmin(AdminBase):
         broker: str | None = None,
         log_in: bool = True,
     ) -> str:
-        """Create an account and return its secret. The first must be an admin, and turns authentication on.
+        """Create an account and return its secret.
 
-        A client without a login then continues as that admin, unless `log_in` is false.
+        The first account must be an admin, and enables authentication. A client that has no credentials then logs in as
+        that admin, unless `log_in` is false.
         """
         secret = secret or new_secret()
 
@@ -183,17 +184,21 @@ class AccountAdmin(AdminBase):
             self.session.log_in(name, secret)
 
     async def delete_account(self, name: str) -> list[Outcome]:
-        """Delete an account with its rights."""
+        """Delete an account and its rights."""
         return await self._in_turn(
             lambda to: self.session.request(to, RequestCode.AUTH_DELETE_USER, {"username": name})
         )
 
     async def grant(self, name: str, rights: Rights) -> list[Outcome]:
-        """Give an account rights; `rights_of` builds them."""
+        """Grant rights to an account. Use `rights_of` to build them."""
         return await self._in_turn(partial(change_rights, self.session, name=name, rights=_some(rights)))
 
     async def revoke(self, name: str, rights: Rights) -> list[Outcome]:
-        """Take rights away. What another pattern allows stays allowed. `changes` has the rights that it had."""
+        """Revoke rights from an account.
+
+        An action that another pattern allows stays allowed. Each outcome's `changes` lists the rights that were
+        actually removed.
+        """
         wanted, taken = _some(rights), list[Rights]()
 
         async def take(target: str) -> None:
@@ -210,12 +215,12 @@ class AccountAdmin(AdminBase):
         return await self._in_turn(lambda target: self.session.request(target, RequestCode.AUTH_DELETE_ACL, ext))
 
     async def enable_account(self, name: str, enabled: bool = True) -> list[Outcome]:
-        """Admit an account, or refuse it, on open connections too."""
+        """Enable or disable an account. This also affects open connections."""
         user = UserInfo(username=name, userStatus="enable" if enabled else "disable")
         return await self._in_turn(partial(self._update, user))
 
     async def rotate_secret(self, name: str, secret: str | None = None) -> str:
-        """Give an account a second secret and return it. The older one is valid until `finish_rotation`."""
+        """Add a second secret to an account and return it. The older one stays valid until `finish_rotation`."""
         secret = secret or new_secret()
         await self._in_turn(
             partial(self._update, UserInfo(username=name, password=secret, rotate=True)), new_secret=True
@@ -231,19 +236,19 @@ class AccountAdmin(AdminBase):
         await self.session.request(target, RequestCode.AUTH_UPDATE_USER, ext, user.to_json())
 
     async def check_access(self, name: str, action: str, resource: str = "*", *, address: str = "") -> list[Access]:
-        """Whether an account may `send`, `read`, `use` or `look`, from `address` or from this machine."""
+        """Check whether an account may `send`, `read`, `use` or `look`, from `address` (default: this machine)."""
         if action not in RIGHTS:
-            raise BadRequest(f"there is no right {action!r}", advice=f"there are {', '.join(RIGHTS)}")
+            raise BadRequest(f"unknown right {action!r}", advice=f"valid rights: {', '.join(RIGHTS)}")
         kind, verb = RIGHTS[action]
         ext = {"subject": f"User:{name}", "action": verb, "resource": f"{kind}:{resource}", "address": address}
         found = await self.session.read_each(lambda target: self.session.request(target, RequestCode.AUTH_GET_ACL, ext))
         return [
-            Access(group, each.ext.get("allowed") == "true", each.ext.get("why", "there is no such account"))
+            Access(group, each.ext.get("allowed") == "true", each.ext.get("why", "account does not exist"))
             for group, each in found.items()
         ]
 
     async def audit(self, account: str = "") -> list[AuditEntry]:
-        """Recent administrative changes, by anyone or by one account; the newest first."""
+        """Return recent administrative changes, newest first, optionally only those made by `account`."""
         ext = {"account": account} if account else {}
         found = await self.session.read_each(lambda target: self.session.request(target, RequestCode.LIST_AUDIT, ext))
         entries = [
@@ -254,7 +259,10 @@ class AccountAdmin(AdminBase):
         return sorted(entries, key=lambda each: -each.at_ms)
 
     async def plan_accounts(self, wanted: Mapping[str, tuple[bool, Rights]]) -> list[AccountChange]:
-        """The steps that give these accounts exactly this admin flag and these rights; see `change_account`."""
+        """Return the steps that give each account exactly the wanted admin flag and rights.
+
+        Apply the steps with `change_account`.
+        """
         steps = []
         for group, address in (await self.session.leaders()).items():
             target = self.session.target(group, address)
@@ -271,7 +279,10 @@ class AccountAdmin(AdminBase):
         return steps
 
     async def change_account(self, step: AccountChange, secret: str) -> None:
-        """Apply one step of a plan. `secret` is for an account that it creates: the same in every replica group."""
+        """Apply one step of a plan.
+
+        `secret` is used if the step creates the account. Pass the same one for every replica group.
+        """
         if step.action == "create":
             await self._create(step.broker, step.name, secret, admin=step.admin)
         elif step.action == "set admin":
@@ -280,7 +291,10 @@ class AccountAdmin(AdminBase):
             await change_rights(self.session, step.broker, step.name, list(step.rights), take=step.action == "revoke")
 
     async def import_accounts(self, accounts: Sequence[Mapping[str, str]]) -> list[str]:
-        """Create or replace accounts from `trimq.plain_acl.read_accounts`. Returns the names of all others."""
+        """Create or replace the accounts returned by `trimq.plain_acl.read_accounts`.
+
+        Returns the names of the cluster's other accounts.
+        """
         session, code = self.session, RequestCode.UPDATE_AND_CREATE_ACL_CONFIG
         ordered = sorted(accounts, key=lambda each: each["admin"] != "true")  # the first account must be an admin
         own = session.credentials.user if session.credentials else None
@@ -289,7 +303,7 @@ class AccountAdmin(AdminBase):
         async def put(target: str) -> None:
             users = decode_body((await session.request(target, RequestCode.AUTH_LIST_USER)).body, list[UserInfo])
             others.update({user.username or "" for user in users} - {each["accessKey"] for each in accounts})
-            if users:  # the account that signs comes last, since the file may change its secret or take its rights
+            if users:  # update our own account last: the file may change its secret or remove its rights
                 for each in sorted(ordered, key=lambda each: each["accessKey"] == own):
                     await session.request(target, code, each)
                 return
@@ -298,7 +312,7 @@ class AccountAdmin(AdminBase):
             if not session.logged_in:
                 session.log_in(admin["accessKey"], admin["secretKey"])
             async with session.as_account(admin["accessKey"], admin["secretKey"]) as as_admin:
-                for each in rest:  # this replica group knows no other account yet
+                for each in rest:  # this replica group has no other account yet
                     await as_admin.request(target, code, each)
 
         if accounts:
@@ -308,10 +322,10 @@ class AccountAdmin(AdminBase):
     async def _in_turn(
         self, change: Callable[[str], Awaitable[object]], *, broker: str | None = None, new_secret: bool = False
     ) -> list[Outcome]:
-        """Change one replica group after the other, and stop at the first that fails.
+        """Apply a change to one replica group at a time, stopping at the first failure.
 
-        Those without a leader come last, so that an outage does not keep an account alive in the others; but first
-        with a `new_secret`, which the caller gets only on success.
+        Replica groups without a leader go last, so that an outage does not leave an account active in the others. With
+        `new_secret` they go first, because the caller receives the secret only on success.
         """
         targets = await self._selected(None, broker)
         order = sorted(targets, key=lambda name: (targets[name] == name) != new_secret)
@@ -328,7 +342,7 @@ class AccountAdmin(AdminBase):
 
 def _some(rights: Rights) -> Rights:
     if not rights:
-        raise BadRequest("no right is named", advice="name a topic or a consumer group")
+        raise BadRequest("no rights specified", advice="specify a topic or a consumer group")
     return rights
 
 
@@ -371,7 +385,10 @@ def rights_text(rights: Iterable[tuple[str, str]]) -> str:
 def rights_of(
     send: Sequence[str] = (), read: Sequence[str] = (), use: Sequence[str] = (), look: bool = False
 ) -> Rights:
-    """Rights to send to and read topics, to consume as groups, and to see the cluster's state. Names may end in `*`."""
+    """Build the rights to send to and read topics, use consumer groups, and view the cluster's state.
+
+    Names may end in `*`.
+    """
     named = {"send": send, "read": read, "use": use, "look": ("*",) if look else ()}
     return [(f"{RIGHTS[word][0]}:{name}", RIGHTS[word][1]) for word, names in named.items() for name in names]
 
@@ -381,14 +398,17 @@ def new_secret() -> str:
 
 
 async def change_rights(session: Session, leader: str, name: str, rights: Rights, *, take: bool = False) -> Rights:
-    """Add actions to the policies of an account, or take them away. Returns those that it had before."""
+    """Add rights to an account's policies, or remove them if `take` is true.
+
+    Returns those of `rights` that the account had before.
+    """
     subject = {"subject": f"User:{name}"}
     before = await acl_of(session, leader, name)
     known = allowed_actions(before)
     for resource in dict.fromkeys(resource for resource, _ in rights):
         named = {action for each, action in rights if each == resource}
         actions = sorted(known.get(resource, set()) - named if take else known.get(resource, set()) | named)
-        # The broker replaces all policies of a resource, so those that are not to change are sent again.
+        # The broker replaces all policies of a resource, so the unchanged ones must be sent again.
         entries = _restrictions(before, resource, lifted=set() if take else named)
         if actions:
             entries.insert(0, PolicyEntry(resource=resource, actions=actions, sourceIps=[], decision="Allow"))
@@ -403,7 +423,7 @@ async def change_rights(session: Session, leader: str, name: str, rights: Rights
 
 
 def _restrictions(acl: AclInfo | None, resource: str, lifted: set[str]) -> list[PolicyEntry]:
-    """The policies that deny actions on a resource, without the `lifted` actions."""
+    """Return the policies that deny actions on a resource, minus the `lifted` actions."""
     found = []
     for policy in acl.policies or () if acl is not None else ():
         for entry in policy.entries or ():
@@ -431,12 +451,12 @@ def allowed_actions(acl: AclInfo | None) -> dict[str, set[str]]:
 
 
 async def users_at(session: Session, broker: str) -> list[UserInfo]:
-    """One broker's accounts. Apache's brokers include the secrets."""
+    """Return one broker's accounts. Apache RocketMQ brokers include the secrets."""
     return decode_body((await session.request(broker, RequestCode.AUTH_LIST_USER)).body or b"[]", list[UserInfo])
 
 
 async def put_account(session: Session, broker: str, user: UserInfo, acl: AclInfo | None) -> None:
-    """Create an account with its policies. If they are refused it is deleted again, so that none is left incomplete."""
+    """Create an account with its policies. If the policies are rejected, delete the account again."""
     named = {"username": user.username or ""}
     await session.request(broker, RequestCode.AUTH_CREATE_USER, named, user.to_json())
     if acl is not None and (policies := [policy for policy in acl.policies or () if policy.entries]):

@@ -1,4 +1,4 @@
-"""`Admin`: all calls of the admin library on one object."""
+"""`Admin`, which combines all methods of the admin library."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ __all__ = ["Admin", "open_admin"]
 
 
 class Admin(TopicAdmin, GroupAdmin, MessageAdmin, DeadLetterAdmin, HistoryAdmin, BrokerAdmin, AccountAdmin):
-    """Inspects and changes a cluster. Get it from `Client.admin`.
+    """The API for inspecting and changing a cluster, available as `Client.admin`.
 
-    A read raises `NoRoute` while a replica group that it needs is down. A change goes to every replica group, or to
-    those that `cluster` or `broker` select; it raises `ChangeFailed` unless all apply it, and is safe to repeat.
+    A read raises `NoRoute` while a replica group that it needs is down. A change is sent to every replica group, or to
+    those selected by `cluster` or `broker`. It raises `ChangeFailed` unless all of them apply it, and is safe to retry.
     """
 
     async def diagnose(self) -> list[Finding]:
-        """The findings of `trimq doctor`; none if the cluster is healthy."""
+        """Run the checks of `trimq doctor` and return the findings, which are empty for a healthy cluster."""
         return await examine_with(_direct(self), self._instance.clock)
 
     async def invoke(self, addr: str, command: Command) -> Command:
-        """Send any request to any address and return its response, whatever its code. Raises `Disconnected`."""
+        """Send a raw request to an address and return the response, whatever its code. May raise `Disconnected`."""
         return await self._instance.remoting.invoke(addr, command)
 
 
@@ -42,6 +42,6 @@ def _direct(admin: Admin) -> Session:
 
 @asynccontextmanager
 async def open_admin(namesrv: str) -> AsyncIterator[Admin]:
-    """An `Admin` for a command: it logs in as the environment says, and does not wait long for a leader."""
+    """Open an `Admin` for a command. It takes credentials from the environment and waits only briefly for a leader."""
     async with connect(namesrv) as mq:
         yield Admin(mq.instance, _direct(mq.admin))

@@ -1,4 +1,4 @@
-"""Connects the admin library to a client: `AdminBase` is the state that all parts of `Admin` share."""
+"""The link between the admin library and a client. `AdminBase` holds the state shared by all parts of `Admin`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class _InvalidParameter(BrokerError, BadRequest):
-    """A broker has refused an argument. Callers catch it as either class."""
+    """A broker rejected an argument. Callers may catch it as either base class."""
 
     def __init__(self, code: int, remark: str, *, address: str) -> None:
         super().__init__(code, remark, address=address)
@@ -27,8 +27,11 @@ class _InvalidParameter(BrokerError, BadRequest):
 
 
 class ClientSession(Session):
-    """A session over a client's routes. A request to a replica group is retried through elections until the client's
-    deadline, and a refusal is raised as the error that fits it (`Denied`, `BadRequest`, ...)."""
+    """A session that uses a client's routes.
+
+    A request to a replica group is retried across elections until the client's deadline. An error response is raised as
+    the matching exception (`Denied`, `BadRequest`, ...).
+    """
 
     follows_leaders = True
 
@@ -39,7 +42,7 @@ class ClientSession(Session):
 
     @property
     def namesrvs(self) -> list[str]:
-        """Those that the client knows now: an address page may change them."""
+        """The client's current name servers. They can change if the client fetches them from a URL."""
         return list(self._instance.namesrv.addresses)
 
     async def _at_leader(self, group: str, command: Command, ok: Iterable[int]) -> Command:
@@ -72,30 +75,33 @@ class ClientSession(Session):
 
 
 class AdminBase:
-    """`session` is how calls reach the cluster; by default through the client's routes."""
+    """Base class of the parts of `Admin`. Requests go through `session`, which defaults to the client's routes."""
 
     def __init__(self, instance: Instance, session: Session | None = None) -> None:
         self._instance = instance
         self._routed = ClientSession(instance)
-        """For calls that share routes and queues with the client, whatever `session` is."""
+        """The session for methods that share routes and queues with the client, regardless of `session`."""
         self.session = session or self._routed
 
     async def _selected(self, cluster: str | None, broker: str | None, topic: str = "") -> dict[str, str]:
-        """The leaders to read from. Unlike most changes, a read covers all clusters when none is named."""
+        """Return the leaders to read from. Unlike most changes, a read covers all clusters if none is specified."""
         return await (leaders(self.session, None, broker) if broker else self.session.leaders(cluster, topic=topic))
 
     async def _running_groups(self) -> list[str]:
         return sorted((await self._routed.cluster()).brokerAddrTable)
 
     async def _every_group(self, topic: str = "") -> list[str]:
-        """For a result that must be complete: raises `NoRoute` if a replica group is down, or there is none."""
+        """Return all replica groups. Raises `NoRoute` if one is down or none is registered."""
         await self._routed.require_all(topic=topic)
         if groups := await self._running_groups():
             return groups
-        raise NoRoute("no broker is registered", advice="start brokers, or check the name server's address")
+        raise NoRoute("no broker is registered", advice="start a broker, or check the name server address")
 
     async def _visible(self, found: list[T], what: str) -> list[T]:
-        """Brokers list only what the account has rights for, so without `look` an empty list proves nothing."""
+        """Return `found`, or raise `Denied` if it may be empty only because the account lacks the `look` right.
+
+        Brokers list only the resources that the account has rights for.
+        """
         if not found and self.session.logged_in:
             for reason in filter(None, (await self.session.read_each(self.session.inspect_refusal)).values()):
                 with optional(what):
@@ -103,6 +109,6 @@ class AdminBase:
         return found
 
     async def _groups_of(self, topic: str) -> list[str]:
-        """The replica groups that have a topic. Raises `NoRoute` if one is down."""
+        """Return the replica groups that host a topic. Raises `NoRoute` if one is down."""
         await self._routed.require_all(topic=topic)
         return [group.name for group in (await self._instance.routes.whole(topic)).groups]

@@ -1,4 +1,4 @@
-"""The catalogs of a cluster's replica groups: reading them, comparing them, and copying what some of them lack."""
+"""Reading, comparing and synchronizing the catalogs of a cluster's replica groups."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ __all__ = [
 ]
 
 Catalogs = Mapping[str, Sequence[CatalogEntry]]
-"""By replica group."""
+"""Catalog entries by replica group."""
 
 NAMED_MAX = 5
 SETTLED_MS = 60_000
-"""A consumer has had time to reach every replica group."""
+"""After this time, a consumer's subscription should have reached every replica group."""
 
 
 async def _invoke(session: Session, address: str, request: Command) -> Command:
@@ -47,9 +47,10 @@ async def _invoke(session: Session, address: str, request: Command) -> Command:
 async def catalog_at(
     session: Session, address: str, *, topics: Collection[str] = (), challenge: str = ""
 ) -> list[CatalogEntry] | None:
-    """One replica group's catalog, or its subscriptions to `topics`; None if the broker has none.
+    """Return a replica group's catalog, or only its subscriptions to `topics`.
 
-    With a `challenge` that was never used before, an admin also gets the accounts' secrets.
+    Returns None if the broker does not support catalogs. Given a fresh `challenge`, an admin also receives the
+    accounts' secrets.
     """
     secret = session.credentials.secret if challenge and session.credentials else ""
     return await read_catalog(partial(_invoke, session, address), topics=topics, secret=secret, challenge=challenge)
@@ -58,12 +59,15 @@ async def catalog_at(
 async def merge_at(
     session: Session, address: str, entries: Sequence[CatalogEntry], *, restore: bool = False
 ) -> list[CatalogEntry] | None:
-    """Add the entries that a replica group lacks, and return those; None if the broker has no catalog."""
+    """Add the entries that a replica group is missing and return them, or None if the broker has no catalog."""
     return await merge_catalog(partial(_invoke, session, address), entries, restore=restore)
 
 
 async def read_catalogs(session: Session, leaders: Mapping[str, str], *, accounts: bool = False) -> Catalogs:
-    """Those of these replica groups, without brokers that have none. `accounts`: with their secrets, for an admin."""
+    """Return the catalogs of these replica groups, omitting brokers that do not support one.
+
+    `accounts` includes the accounts' secrets, and requires an admin.
+    """
 
     async def read(address: str) -> list[CatalogEntry] | None:
         try:
@@ -72,7 +76,7 @@ async def read_catalogs(session: Session, leaders: Mapping[str, str], *, account
             )
         except BrokerError as error:
             if error.code == ResponseCode.SERVICE_NOT_AVAILABLE and "no accounts yet" in error.remark:
-                return []  # it is locked until it gets them
+                return []  # the broker is locked until it receives the accounts
             raise
 
     catalogs = await in_parallel(leaders.values(), read)
@@ -82,9 +86,9 @@ async def read_catalogs(session: Session, leaders: Mapping[str, str], *, account
 async def copy_catalog(
     session: Session, leaders: Mapping[str, str], targets: Collection[str], *, source: str | None = None
 ) -> dict[str, list[CatalogEntry] | None]:
-    """Give the targets what they lack of the catalogs of `leaders`, or of the entries that `source` has.
+    """Copy missing entries from the catalogs of `leaders` to `targets`. With `source`, copy only entries that it has.
 
-    Returns what each has added; None for a broker without a catalog.
+    Returns the entries added to each target, or None for a broker without a catalog.
     """
     catalogs = await read_catalogs(session, leaders)
     wanted = _combined(catalogs, source)
@@ -103,7 +107,7 @@ async def copy_catalog(
 
 
 def summary(entries: Sequence[CatalogEntry]) -> str:
-    """The first few entries by name, and the number of the others."""
+    """Return the names of the first few entries, followed by a count of the rest."""
     more = f" and {len(entries) - NAMED_MAX:,} more" if len(entries) > NAMED_MAX else ""
     return ", ".join(map(str, entries[:NAMED_MAX])) + more
 
@@ -126,14 +130,14 @@ class Difference:
 
     subject: str
     problem: Literal["missing", "deleted", "unequal"]
-    """`deleted`: some have it, though it was deleted later in others."""
+    """`deleted` means that some replica groups still have an entry that was later deleted in others."""
     groups: tuple[str, ...]
-    """Those that have it; if it is unequal, those with the newest value."""
+    """The replica groups that have the entry or, if it is unequal, that have its newest value."""
     others: tuple[str, ...]
 
 
 def differences(catalogs: Catalogs, topics: Mapping[str, TopicConfigTable], now_ms: int) -> Iterator[Difference]:
-    """Compare all entries but topic kinds. Those about a topic count only in the groups that have queues of it."""
+    """Compare all entries except topic kinds. An entry for a topic counts only where the topic has queues."""
     values = {group: _values(entries) for group, entries in sorted(catalogs.items())}
     alive = _values(combine(entry for catalog in catalogs.values() for entry in catalog))
     for key in sorted({key for each in values.values() for key in each if key[0] != TOPIC}):
@@ -153,23 +157,26 @@ def differences(catalogs: Catalogs, topics: Mapping[str, TopicConfigTable], now_
 
 
 def _has_queues(table: TopicConfigTable, topic: str) -> bool:
-    """Every replica group has the name of a logical topic, but consumers go only to the owners of its queues."""
+    """Return whether a replica group has queues of a topic.
+
+    Every replica group reserves the name of a logical topic, but consumers connect only to the owners of its queues.
+    """
     mapping = (table.topicQueueMappingInfoMap or {}).get(topic)
     return topic in table.topicConfigTable and (mapping is None or bool(mapping.currIdMap))
 
 
 def _matters(entry: CatalogEntry, now_ms: int) -> bool:
-    """Whether a replica group without this entry behaves differently."""
+    """Return whether a replica group would behave differently without this entry."""
     assert entry.value is not None
     if entry.kind == CONSUMER_GROUP:
         return entry.value != CatalogEntry.of(entry.kind, "", SubscriptionGroupConfig(groupName=entry.name)).value
-    if entry.kind == SUBSCRIPTION:  # a client that chooses its offsets may read only some queues
+    if entry.kind == SUBSCRIPTION:  # a client that manages its own offsets may read only some queues
         return entry.value.get("start") != "client" and 0 < entry.timeMs < now_ms - SETTLED_MS
     return True
 
 
 def kind_conflicts(topics: Mapping[str, TopicConfigTable]) -> dict[str, dict[str, str]]:
-    """The topics that are not of one kind everywhere → replica group → their kind there."""
+    """Return topic → replica group → kind, for the topics whose kind differs between replica groups."""
     kinds: dict[str, dict[str, str]] = {}
     for group, table in sorted(topics.items()):
         for name, config in table.topicConfigTable.items():

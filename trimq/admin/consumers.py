@@ -80,70 +80,72 @@ __all__ = [
     "whole_progress",
 ]
 
-Settings = Mapping[str, Any]  # Any: what JSON holds
-"""A consumer group's configuration under RocketMQ's names, including keys that only a newer broker knows."""
+Settings = Mapping[str, Any]  # Any: JSON values
+"""A consumer group's configuration under RocketMQ's key names, including keys that only newer brokers define."""
 
 _UNKNOWN = (
     ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
     ResponseCode.TOPIC_NOT_EXIST,
     ResponseCode.CONSUMER_NOT_ONLINE,
 )
-"""A broker that does not know the consumer group, or nothing of it, answers one of these."""
+"""Response codes of a broker that has no record of the consumer group."""
 
 
 @dataclass(frozen=True, slots=True)
 class QueueLag:
-    """How far a consumer group is in one queue."""
+    """A consumer group's progress in one queue."""
 
     queue: Queue
     end_offset: int
-    """One past the newest message."""
+    """The offset after the newest message."""
     consumer_offset: int
     behind_since_ms: int
-    """Store time of the last consumed message, milliseconds; 0 when the broker does not say."""
+    """The store time of the last consumed message in milliseconds, or 0 if the broker does not report it."""
     pending: int | None = None
-    """The broker's count of `messages`; None from brokers that report only offsets."""
+    """The broker's count of `messages`, or None if the broker reports only offsets."""
     origin: str = ""
     """For a pop retry topic, the topic whose retries it holds."""
 
     @property
     def messages(self) -> int:
-        """Messages that the group has yet to process: without those that its filter drops or that it has popped and
-        acknowledged, and with the retries that wait."""
+        """The number of messages that the group has yet to process.
+
+        It includes pending retries, and excludes messages that are filtered out or were popped and acknowledged.
+        """
         return max(0, self.end_offset - self.consumer_offset) if self.pending is None else self.pending
 
 
 @dataclass(frozen=True, slots=True)
 class Lag:
-    """How far a consumer group is, queue by queue, sorted."""
+    """A consumer group's lag, sorted by queue."""
 
     group: str
     queues: Sequence[QueueLag]
 
     @property
     def messages(self) -> int:
-        """Messages not consumed yet, all queues together."""
+        """The number of unconsumed messages in all queues."""
         return sum(queue.messages for queue in self.queues)
 
     @property
     def topics(self) -> list[str]:
-        """The topics that the group reads, without its retry topics."""
+        """The topics that the group reads, excluding its retry topics."""
         return sorted({each.queue.topic for each in self.queues if not is_derived(each.queue.topic)})
 
     @property
     def retries(self) -> int:
-        """The part of `messages` that waits in retry topics."""
+        """How many of `messages` are in retry topics."""
         return sum(each.messages for each in self.queues if is_derived(each.queue.topic))
 
     @property
     def oldest_ms(self) -> int:
-        """The earliest `behind_since_ms` of a queue that lags; 0 if none lags or it is unknown."""
+        """The earliest `behind_since_ms` of any lagging queue, or 0 if there is no lag or the time is unknown."""
         return min((each.behind_since_ms for each in self.queues if each.messages and each.behind_since_ms), default=0)
 
 
 @dataclass(frozen=True, slots=True)
 class GroupInfo:
-    """A consumer group's main settings. `Admin.group_settings` has all, for each replica group."""
+    """A consumer group's main settings. `Admin.group_settings` returns all of them, per replica group."""
 
     name: str
     enabled: bool
@@ -164,12 +166,12 @@ class Member:
     language: str
     version: int
     broker: str
-    """One of the replica groups that it is connected to."""
+    """One of the replica groups that the client is connected to."""
 
 
 @dataclass(frozen=True, slots=True)
 class Members:
-    """The connected members of a consumer group. The texts are RocketMQ's, and empty if there is no member."""
+    """The connected members of a consumer group. The strings use RocketMQ's values, and are empty without members."""
 
     members: Sequence[Member]
     model: str
@@ -179,7 +181,7 @@ class Members:
     subscriptions: Mapping[str, str]
     """Topic → filter expression."""
     warnings: Sequence[str]
-    """What silently loses messages: members that subscribe differently, client ids used twice."""
+    """Misconfigurations that silently lose messages: inconsistent subscriptions and duplicate client ids."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -191,23 +193,23 @@ class ProducerClient:
     host: str
     language: str
     last_ms: int
-    """Its last heartbeat."""
+    """The time of the last heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)
 class OffsetChange:
-    """What a reset would do to one queue."""
+    """The effect that an offset reset would have on one queue."""
 
     queue: Queue
     current: int | None
     new: int
     moves: int
-    """Messages that would be skipped; if negative, delivered again."""
+    """The number of messages that would be skipped or, if negative, redelivered."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class LagRow:
-    """One queue of one consumer group."""
+    """A consumer group's lag in one queue, as a table row."""
 
     topic: str
     broker: str
@@ -216,29 +218,29 @@ class LagRow:
     consumer_offset: int
     behind: int
     last_time: str
-    """When the last consumed message was stored (UTC); empty when there is none."""
+    """The store time (UTC) of the last consumed message, or empty if there is none."""
 
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """A consumer group over all brokers."""
+    """A consumer group's members and lag, aggregated over all brokers."""
 
     group: str
     consumers: int
     model: str
-    """`CLUSTERING` or `BROADCASTING`; empty when nobody is connected."""
+    """`CLUSTERING` or `BROADCASTING`, or empty if no member is connected."""
     topics: int
     behind: int
     brokers: list[str]
     warnings: list[str]
-    """What silently loses messages: members that subscribe differently, client ids used twice."""
+    """Misconfigurations that silently lose messages: inconsistent subscriptions and duplicate client ids."""
 
 
 class GroupAdmin(AdminBase):
-    """The calls of `Admin` for consumer groups and connected clients."""
+    """The methods of `Admin` for consumer groups and connected clients."""
 
     async def list_groups(self, *, system: bool = False) -> list[GroupInfo]:
-        """All consumer groups, by name. `system` adds those of RocketMQ's and trimq's tools."""
+        """Return all consumer groups, sorted by name. `system` includes those used by RocketMQ's and trimq's tools."""
         found: dict[str, dict[str, Settings]] = {}
         for broker, table in (await self.session.read_each(partial(group_table, self.session))).items():
             for name, settings in table.items():
@@ -247,13 +249,13 @@ class GroupAdmin(AdminBase):
         return await self._visible([_info(name, found[name]) for name in names], "consumer group")
 
     async def group_info(self, name: str) -> GroupInfo:
-        """One consumer group's main settings. Raises `NoRoute` if it does not exist."""
+        """Return a consumer group's main settings. Raises `NoRoute` if it does not exist."""
         return _info(name, await self.group_settings(name))
 
     async def group_settings(
         self, name: str, *, cluster: str | None = None, broker: str | None = None
     ) -> dict[str, Settings]:
-        """A consumer group's whole configuration in each replica group that knows it. Raises `NoRoute` if none does."""
+        """Return a consumer group's full configuration by replica group. Raises `NoRoute` if it does not exist."""
         return await self._copies(name, await self._selected(cluster, broker))
 
     async def _copies(self, name: str, at: Mapping[str, str]) -> dict[str, Settings]:
@@ -261,12 +263,15 @@ class GroupAdmin(AdminBase):
         if any(found.values()):
             return {broker: settings for broker, settings in found.items() if settings}
         if silent := ", ".join(sorted(at.keys() - found.keys())):
-            raise NoRoute(f"whether {name} exists is unknown: {silent} does not respond")
-        await self.session.read_each(partial(progress_at, self.session, name, ""), at)  # raises if it is merely hidden
-        raise NoRoute(f"consumer group {name} is not known", advice="check its name; its first consumer creates it")
+            raise NoRoute(f"cannot determine whether {name} exists: no response from {silent}")
+        # raises if it exists but is hidden
+        await self.session.read_each(partial(progress_at, self.session, name, ""), at)
+        raise NoRoute(
+            f"consumer group {name} does not exist", advice="check the name; a group is created by its first consumer"
+        )
 
     async def group_summaries(self, topic: str | None = None) -> list[Summary]:
-        """Each consumer group's members and lag; with a topic, its lag in that topic."""
+        """Return each consumer group's members and lag. With `topic`, count only the lag in that topic."""
         found = [each for each in await summaries(self.session, topic) if not each.group.startswith(REDRIVE_PREFIX)]
         return await self._visible(found, "consumer group")
 
@@ -285,11 +290,11 @@ class GroupAdmin(AdminBase):
     ) -> list[Outcome]:
         """Change the given settings of a consumer group, creating it unless `create` is false.
 
-        `settings` are further ones, under the names that `group_settings` returns.
+        `settings` holds additional settings, under the names that `group_settings` returns.
         """
         check_group(name)
         if max_retries is not None and max_retries < -1:
-            raise BadRequest(f"max_retries={max_retries}: 0 or more are needed, or -1 for no limit")
+            raise BadRequest(f"max_retries must be at least 0, or -1 for no limit, got {max_retries}")
         named = {
             "consumeEnable": enabled,
             "retryMaxTimes": max_retries,
@@ -319,7 +324,7 @@ class GroupAdmin(AdminBase):
             if await settings_at(self.session, redrive_group(name), target):
                 doomed[redrive_group(name)] = True
             for group, clean in doomed.items():
-                flags = dict.fromkeys(("cleanOffset", "removeOffset"), str(clean).lower())  # RocketMQ 5, and 4
+                flags = dict.fromkeys(("cleanOffset", "removeOffset"), str(clean).lower())  # RocketMQ 5 and 4
                 await self.session.request(target, RequestCode.DELETE_SUBSCRIPTIONGROUP, {"groupName": group, **flags})
                 await delete_at(self.session, retry_topic(group), target)
             await delete_at(self.session, dlq_topic(name), target)
@@ -327,13 +332,13 @@ class GroupAdmin(AdminBase):
         return await self.session.apply(delete, {group: targets[group] for group in knowing})
 
     async def lag(self, group: str, topic: str = "") -> Lag:
-        """A consumer group's position in every queue of its topics, or of one, and of their retry topics."""
+        """Return a consumer group's lag in every queue of its topics (or of `topic`) and their retry topics."""
         at = await self._routed.leaders(topic=topic)
         parts = await self._routed.read_each(partial(progress_at, self._routed, group, topic), at)
         return await self._lag(self._routed, group, parts, at)
 
     async def all_lags(self) -> dict[str, Lag]:
-        """The lag of every consumer group that has any progress, with one request per replica group."""
+        """Return the lag of every consumer group that has offsets, using one request per replica group."""
         at = await self.session.leaders()
         listed = await self.session.read_each(partial(all_progress_at, self.session), at)
 
@@ -367,7 +372,7 @@ class GroupAdmin(AdminBase):
         return Lag(group, sorted(queues, key=lambda lag: lag.queue))
 
     async def group_members(self, group: str, *, broker: str | None = None) -> Members:
-        """The members of a consumer group that are connected, to any replica group or to one."""
+        """Return the connected members of a consumer group. With `broker`, query only that replica group."""
         at = await self._selected(None, broker)
         found = await self.session.read_each(partial(connected, self.session, group), at)
         reports = {name: each[0] for name, each in found.items() if each is not None}
@@ -384,8 +389,8 @@ class GroupAdmin(AdminBase):
         )
 
     async def running_info(self, group: str, client_id: str, *, stacks: bool = False) -> ConsumerRunningInfo:
-        """A member's own report of its queues and rates; with `stacks`, also of what its threads are doing."""
-        last = NoRoute("no broker is known", advice="check the name server's address")
+        """Return a member's own report of its queues and rates. `stacks` adds its stack traces."""
+        last = NoRoute("no broker is registered", advice="check the name server address")
         for name in await self._running_groups():
             try:
                 return await running_info_at(self._routed, group, client_id, name, stacks=stacks)
@@ -394,7 +399,7 @@ class GroupAdmin(AdminBase):
         raise last
 
     async def producers(self, *, cluster: str | None = None, broker: str | None = None) -> list[ProducerClient]:
-        """The connected members of all producer groups."""
+        """Return the connected members of all producer groups."""
 
         async def read(target: str) -> ProducerTableInfo:
             response = await self.session.request(target, RequestCode.GET_ALL_PRODUCER_INFO)
@@ -412,7 +417,7 @@ class GroupAdmin(AdminBase):
         )
 
     async def producer_members(self, group: str, topic: str | None = None) -> list[Member]:
-        """The members of a producer group that are connected, to any replica group or to those of a topic."""
+        """Return the connected members of a producer group. With `topic`, query only that topic's replica groups."""
 
         async def read(target: str) -> ProducerConnection:
             ext = {"producerGroup": group}
@@ -427,20 +432,23 @@ class GroupAdmin(AdminBase):
         return _members(await self.session.read_each(read, at))
 
     async def retry_policy(self, group: str) -> RetryPolicy:
-        """A consumer group's retry policy. Raises `NoRoute` for an unknown group, `BadRequest` if copies differ."""
+        """Return a consumer group's retry policy.
+
+        Raises `NoRoute` if the group does not exist, and `BadRequest` if the policy differs between replica groups.
+        """
         check_group(group)
         copies = {name: await get_policy(self._instance, name, group) for name in await self._every_group()}
         found = {policy for policy in copies.values() if policy is not None}
         if not found:
-            raise NoRoute(f"no broker knows the consumer group {group!r}", advice="its first consumer creates it")
+            raise NoRoute(f"consumer group {group!r} does not exist", advice="a group is created by its first consumer")
         if len(found) > 1:
-            raise BadRequest(f"the replica groups have different retry policies for {group}", advice="set it again")
+            raise BadRequest(f"the retry policy of {group} differs between replica groups", advice="set it again")
         return found.pop()
 
     async def set_retry_policy(self, group: str, policy: RetryPolicy) -> None:
-        """Give a consumer group this policy in every replica group, creating the group if necessary.
+        """Set a consumer group's retry policy in every replica group, creating the consumer group if necessary.
 
-        Raises the error of the first replica group that refuses; calling again is harmless.
+        Raises the error of the first replica group that rejects it. The call is safe to retry.
         """
         check_group(group)
         wanted = {
@@ -451,12 +459,12 @@ class GroupAdmin(AdminBase):
             await _change_group(self._routed, group, wanted, name)
 
     async def preview_reset(self, group: str, topic: str, to: datetime | Start) -> list[OffsetChange]:
-        """What `reset` would do to each queue of a topic."""
+        """Return the effect that `reset` would have on each queue of a topic, without changing anything."""
         await self._groups_of(topic)
         api = BrokerApi(self._instance)
         queues = (await self.lag(group, topic)).queues
         current = {each.queue: each.consumer_offset for each in queues}
-        # Asked about one topic, brokers report offsets even for a group that has never read it.
+        # For a single topic, brokers report offsets even if the group has never read it.
         untouched = not is_derived(topic) and not any(each.behind_since_ms for each in queues)
         if untouched and topic not in (await self.lag(group)).topics:
             current = {}
@@ -470,10 +478,10 @@ class GroupAdmin(AdminBase):
     async def reset(
         self, group: str, topic: str, *, to: Position, queue: Queue | None = None, force: bool = True
     ) -> Mapping[Queue, int]:
-        """Move a consumer group's offsets; running members follow at once. Returns the offsets that were set.
+        """Reset a consumer group's offsets and return the new ones. Running members follow immediately.
 
-        `to` is a time, a `Start`, or with `queue` an offset of that queue. `force=False` only moves backwards. Raises
-        `BrokerError` if no replica group knows the consumer group.
+        `to` is a time, a `Start` or, together with `queue`, an offset in that queue. With `force=False`, offsets only
+        move backwards. Raises `BrokerError` if the consumer group does not exist in any replica group.
         """
         header = ResetOffsetHeader(group=group, topic=topic, is_force=force, queue_id=-1 if queue is None else queue.id)
         if isinstance(to, datetime | Start):
@@ -481,7 +489,9 @@ class GroupAdmin(AdminBase):
                 header, timestamp=to_ms(to) if isinstance(to, datetime) else 0 if to is Start.FIRST else -1
             )
         elif queue is None:
-            raise BadRequest("an offset belongs to one queue", advice="give queue=..., or a time, or a Start")
+            raise BadRequest(
+                "resetting to an offset requires a queue", advice="pass queue=..., or reset to a time or a Start"
+            )
         else:
             header = replace(header, offset=to)
         names = await self._groups_of(topic) if queue is None else [await self._instance.routes.find_owner(queue)]
@@ -489,17 +499,17 @@ class GroupAdmin(AdminBase):
         return {_queue(mq): offset for body in bodies for mq, offset in read_reset_body(body).items()}
 
     async def skip(self, group: str, topic: str) -> Mapping[Queue, int]:
-        """Skip what a consumer group has not consumed in a topic. Its retry topics are not affected."""
+        """Skip a consumer group's backlog in a topic. Its retry topics are not affected."""
         return await self.reset(group, topic, to=Start.LAST)
 
     async def clone(self, source: str, destination: str, topic: str = "") -> None:
-        """Copy one consumer group's offsets to another, in one topic or in all of the source's."""
+        """Copy one consumer group's offsets to another, for one topic or for all of the source's topics."""
         header = CloneOffsetHeader(src_group=source, dest_group=destination, topic=topic)
         names = await (self._groups_of(topic) if topic else self._every_group())
         await self._where_known(names, RequestCode.CLONE_GROUP_OFFSET, header.to_ext())
 
     async def _where_known(self, names: Sequence[str], code: int, ext: Mapping[str, str]) -> list[bytes]:
-        """The responses of the replica groups that know the consumer group. Raises the refusal if none does."""
+        """Return the responses of the replica groups that have the consumer group, or raise if none has it."""
         ok = (ResponseCode.SUCCESS, *_UNKNOWN)
         responses = [await self._routed.request(name, code, ext, ok=ok) for name in names]
         bodies = [each.body for each in responses if each.code == ResponseCode.SUCCESS]
@@ -508,7 +518,7 @@ class GroupAdmin(AdminBase):
         return bodies
 
     async def positions(self, group: str, topic: str) -> Mapping[str, Mapping[Queue, int]]:
-        """Client id → the offsets that this member reports to have reached, for the members that report them."""
+        """Return each member's self-reported offsets, by client id. Members that do not report are omitted."""
         found: dict[str, dict[Queue, int]] = {}
         ext = ConsumerStatusHeader(topic=topic, group=group).to_ext()
         ok = (ResponseCode.SUCCESS, ResponseCode.SYSTEM_ERROR, *_UNKNOWN)
@@ -523,12 +533,12 @@ class GroupAdmin(AdminBase):
 
 
 def is_internal_group(name: str) -> bool:
-    """Whether a consumer group belongs to RocketMQ's or trimq's tools."""
+    """Return whether a consumer group belongs to RocketMQ's or trimq's tools."""
     return is_system_group(name) or name == ANONYMOUS or name.startswith(REDRIVE_PREFIX)
 
 
 def redrive_group(group: str) -> str:
-    """The internal consumer group whose offsets record which dead letters of `group` were redriven."""
+    """Return the internal consumer group whose offsets record which dead letters of `group` were redriven."""
     return f"{REDRIVE_PREFIX}{group}"[:MAX_GROUP_BYTES]
 
 
@@ -547,7 +557,7 @@ def _info(name: str, copies: Mapping[str, Settings]) -> GroupInfo:
 
 
 def _members(reports: Mapping[str, ConsumerConnection | ProducerConnection]) -> list[Member]:
-    """A client has a connection to each replica group, and is listed once."""
+    """List each client once, although it has a connection to every replica group."""
     found = {
         each.clientId: Member(each.clientId, each.clientAddr, each.language, each.version, broker)
         for broker, report in reports.items()
@@ -563,9 +573,9 @@ def _warnings(remarks: Iterable[str]) -> list[str]:
 async def summaries(
     session: Session, topic: str | None = None, *, leaders: Mapping[str, str] | None = None
 ) -> list[Summary]:
-    """All consumer groups, by name; with a topic, their progress is that in this topic.
+    """Return a summary of every consumer group, sorted by name.
 
-    `leaders` limits the result to these replica groups.
+    `topic` limits the lag to that topic, and `leaders` limits the result to those replica groups.
     """
     leaders = leaders or await session.leaders(topic=topic or "")
     groups = await groups_by_broker(session, leaders)
@@ -577,7 +587,7 @@ async def summaries(
         consumers = [part for part, _ in reported]
         lags = [lag for part in stats for lag in lags_of(part, topic)]
         if topic and lags and any(lag.behind for part in stats for lag in lags_of(part, retry_topic(group))):
-            # The group's retry topic mixes its topics. Only a request for one of them tells that one's share.
+            # The group's retry topic is shared by all its topics. Only a per-topic request yields this one's share.
             shares = await whole_progress(session, group, topic, leaders.values())
             lags = [lag for part in shares for lag in lags_of(part, topic)]
         return Summary(
@@ -594,7 +604,7 @@ async def summaries(
 
 
 async def groups_by_broker(session: Session, leaders: Mapping[str, str]) -> dict[str, list[str]]:
-    """Consumer group to the broker names that know it, sorted by group."""
+    """Return the replica groups that have each consumer group, sorted by consumer group."""
     found: dict[str, list[str]] = {}
     for name, groups in (await session.read_each(partial(group_table, session), leaders)).items():
         for group in groups:
@@ -603,18 +613,18 @@ async def groups_by_broker(session: Session, leaders: Mapping[str, str]) -> dict
 
 
 async def progress_at(session: Session, group: str, topic: str, addr: str) -> ConsumeStats | None:
-    """One broker's part; None when it does not know the group or the topic."""
+    """Return a consumer group's progress at one broker, or None if the group or topic does not exist there."""
     return await _stats_at(session, addr, ConsumeStatsHeader(consumer_group=group, topic=topic, retries=True))
 
 
 async def whole_progress(session: Session, group: str, topic: str, addresses: Collection[str]) -> list[ConsumeStats]:
-    """The parts of these brokers, including the queues of those that have no record of a subscription."""
+    """Return a consumer group's progress at these brokers, including those with no record of its subscription."""
     parts = await in_parallel(addresses, partial(progress_at, session, group, topic))
     return await completed(session, group, dict(zip(addresses, parts, strict=True)))
 
 
 async def completed(session: Session, group: str, parts: Mapping[str, ConsumeStats | None]) -> list[ConsumeStats]:
-    """`complete_progress` for parts by broker address or name."""
+    """Call `complete_progress` on per-broker results, which are keyed by address or name."""
     return await complete_progress(group, parts, partial(_stats_at, session))
 
 
@@ -625,7 +635,7 @@ async def _stats_at(session: Session, addr: str, header: ConsumeStatsHeader) -> 
 
 
 async def connected(session: Session, group: str, addr: str) -> tuple[ConsumerConnection, str] | None:
-    """Who is connected to one broker; None when nobody is."""
+    """Return a group's connections to one broker and the broker's warnings, or None if no member is connected."""
     ext = ConsumerConnectionHeader(consumer_group=group).to_ext()
     response = await session.request_optional(addr, RequestCode.GET_CONSUMER_CONNECTION_LIST, ext)
     if response is None:
@@ -634,7 +644,7 @@ async def connected(session: Session, group: str, addr: str) -> tuple[ConsumerCo
 
 
 def lags_of(stats: ConsumeStats, topic: str | None = None) -> list[LagRow]:
-    """The rows of all topics, or of one and its retries."""
+    """Return the lag rows of all topics, or of one topic and its retries."""
     return [
         LagRow(
             queue.topic,
@@ -651,26 +661,26 @@ def lags_of(stats: ConsumeStats, topic: str | None = None) -> list[LagRow]:
 
 
 class _Groups(Body, frozen=True, kw_only=True):
-    """Not the typed body: what a newer broker has besides goes back to it as it was."""
+    """An untyped response body, so that settings of newer brokers are written back unchanged."""
 
-    subscriptionGroupTable: dict[str, dict[str, Any]] = {}  # noqa: RUF012  (msgspec gives each value a dict of its own)
+    subscriptionGroupTable: dict[str, dict[str, Any]] = {}  # noqa: RUF012  (msgspec copies the default for each instance)
 
 
-async def group_table(session: Session, address: str) -> dict[str, dict[str, Any]]:  # Any: what JSON holds
-    """The configurations of all consumer groups at one broker."""
+async def group_table(session: Session, address: str) -> dict[str, dict[str, Any]]:  # Any: JSON values
+    """Return the configurations of all consumer groups at one broker."""
     response = await session.request(address, RequestCode.GET_ALL_SUBSCRIPTIONGROUP_CONFIG)
     return decode_body(response.body, _Groups).subscriptionGroupTable
 
 
 async def settings_at(session: Session, group: str, address: str) -> Settings:
-    """A consumer group's configuration at one broker; empty when it does not know the group."""
+    """Return a consumer group's configuration at one broker, which is empty if the group does not exist there."""
     return (await group_table(session, address)).get(group, {})
 
 
 async def _change_group(session: Session, group: str, wanted: Settings, address: str) -> Changes:
     before = await settings_at(session, group, address)
     known = before or to_builtins(SubscriptionGroupConfig(groupName=group))
-    await put_group(session, address, {**known, "attributes": {}, **wanted})  # in a request, attributes are changes
+    await put_group(session, address, {**known, "attributes": {}, **wanted})  # in a request, attributes are edits
     if "attributes" in wanted:
         wanted = {**wanted, "attributes": (await settings_at(session, group, address)).get("attributes", {})}
     return {key: (before.get(key), now) for key, now in wanted.items() if before.get(key) != now}
@@ -681,7 +691,7 @@ async def put_group(session: Session, address: str, settings: Settings) -> None:
 
 
 async def all_progress_at(session: Session, address: str) -> dict[str, list[ConsumeStats]]:
-    """Consumer group → its progress in each topic, at one broker."""
+    """Return each consumer group's progress per topic at one broker."""
     response = await session.request(address, RequestCode.GET_BROKER_CONSUME_STATS, {"isOrder": "false"})
     return read_consume_stats_list(response.body)
 
@@ -689,7 +699,7 @@ async def all_progress_at(session: Session, address: str) -> dict[str, list[Cons
 async def running_info_at(
     session: Session, group: str, client_id: str, address: str, *, stacks: bool = False
 ) -> ConsumerRunningInfo:
-    """A consumer's own report, through one broker that it is connected to."""
+    """Fetch a consumer's own status report through a broker that it is connected to."""
     ext = {"consumerGroup": group, "clientId": client_id, "jstackEnable": str(stacks).lower()}
     response = await session.request(address, RequestCode.GET_CONSUMER_RUNNING_INFO, ext)
     return ConsumerRunningInfo.from_json(response.body)
@@ -697,22 +707,25 @@ async def running_info_at(
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """A topic and one consumer group of it, over all brokers."""
+    """The message rates of a topic and one of its consumer groups, summed over all brokers."""
 
     topic: str
     group: str | None
-    """None: nobody reads the topic."""
+    """None if no consumer group reads the topic."""
     behind: int
     in_per_s: float
-    """Over the last minute."""
+    """The average over the last minute."""
     out_per_s: float
     in_day: int
-    """Messages within 24 hours, or since the broker started."""
+    """The number of messages in the last 24 hours, or since the broker started."""
     out_day: int
 
 
 async def traffic(session: Session, topic: str, at: dict[str, str]) -> list[Traffic]:
-    """One row for each consumer group of a topic, or one without; `at`: broker name to address of its leader."""
+    """Return one row per consumer group of a topic, or a single row without a group if it has none.
+
+    `at` maps replica groups to the addresses of their leaders.
+    """
     having = {queues.brokerName for queues in (await known_route(session, topic)).queueDatas}
     addresses = [address for name, address in at.items() if name in having]
     came, came_day = await counted(session, "TOPIC_PUT_NUMS", topic, addresses)
@@ -729,7 +742,7 @@ async def traffic(session: Session, topic: str, at: dict[str, str]) -> list[Traf
 
 
 async def request_modes_at(session: Session, broker: str) -> dict[str, dict[str, SetRequestModeRequest]]:
-    """Topic → consumer group → whether it pulls or pops, where that was set. Empty before RocketMQ 5."""
+    """Return the request modes (pull or pop) that were set, by topic and consumer group. Empty before RocketMQ 5."""
     response = await if_supported(session.request(broker, RequestCode.GET_ALL_MESSAGE_REQUEST_MODE))
     return RequestModeTable.from_json(response.body).messageRequestModeMap if response and response.body else {}
 

@@ -1,11 +1,12 @@
-"""Dead letters: look at them, send them again, one result each.
+"""Reading and redriving dead letters.
 
-A message that a consumer group gave up on lies in `%DLQ%group`. *Redriving* sends a copy with the same id to the retry
-topic of the group, so only this group gets it, as a first attempt; or to the original topic, for every group. The dead
-letter itself stays until retention takes it: what was redriven is remembered as consumer offsets of the group
-`TRIMQ_REDRIVE_<group>`, and as marks for letters that were chosen one by one. So "all" means all that were not redriven
-before, and an interrupted run goes on where it was.
-They are sent a few at once, more and more while it goes on; of the last few an interrupted run may send some again.
+A message that a consumer group failed to process is stored in `%DLQ%group`. *Redriving* sends a copy with the same id
+either to the group's retry topic, where only this group receives it, as a first attempt, or to the original topic,
+where every group does. The dead letter itself is kept until retention deletes it.
+
+Progress is recorded as consumer offsets of the group `TRIMQ_REDRIVE_<group>`, and as marks for letters that were
+selected individually. So "all" means all that were not redriven before, and an interrupted run resumes where it
+stopped. Letters are sent in batches of growing size, and a resumed run may resend part of the last batch.
 
     async with mq.admin.dead_letters("billing") as letters:
         async for letter in letters.read():
@@ -51,6 +52,7 @@ from trimq.wire.headers.offset import OffsetResponse, QueryOffsetHeader, SearchO
 __all__ = [
     "Buried",
     "DeadLetterAdmin",
+    "DeadLetterMessage",
     "DeadLetterPage",
     "DeadLetterQueue",
     "DeadLetters",
@@ -65,57 +67,69 @@ log = library_log(__name__)
 
 PAGE = 64
 AT_ONCE_MAX = 256
-"""Letters that are under way at the same time."""
+"""The maximum number of letters in flight."""
 AT_ONCE_BYTES = 4 << 20
 DAY_MS = 86_400_000
 VARIANTS_MAX = 3
-"""More reasons than this that differ only in numbers or ids count as one."""
+"""If more reasons than this differ only in numbers or ids, they are merged into one."""
 _VARIABLE = re.compile(r"\b[0-9a-fA-F]{8}(?:-?[0-9a-fA-F]{4}){2,}\b|[0-9]+")
 
 
 @dataclass(frozen=True, slots=True)
-class Buried:
-    """One dead letter."""
+class DeadLetterMessage:
+    """A message in a consumer group's dead-letter topic."""
 
     id: str
     topic: str
-    """The topic to which it was sent at first."""
+    """The topic that the message was originally sent to."""
     queue: Queue
-    """Where the dead letter lies."""
+    """The dead-letter queue that stores it."""
     offset: int
     body: bytes
     tag: str | None
     keys: tuple[str, ...]
     attempts: int
-    """How often its processing was tried."""
+    """The number of delivery attempts."""
     buried_at: datetime
+    """The field that backs `dead_lettered_at`, which is the preferred name."""
     born_at: datetime
     flag: int
     properties: Mapping[str, str]
-    """As stored, RocketMQ's own included."""
+    """All stored properties, including RocketMQ's system properties."""
     redriven: bool
-    """It was sent again before."""
+    """Whether it has been redriven."""
     reason: str = ""
-    """Why the group gave up: the text of `DeadLetter` or of the handler's last exception, else the broker's."""
+    """The text of `DeadLetter` or of the handler's last exception, or else the reason given by the broker."""
     error_type: str = ""
-    """The class of that exception."""
+    """The class name of that exception."""
     first_failed_at: datetime | None = None
-    """None if its earlier attempts were retried in place, by an ordered or a broadcast consumer."""
+    """None if earlier attempts were retried in place, by an ordered or broadcast consumer."""
+
+    @property
+    def dead_lettered_at(self) -> datetime:
+        """The time at which the message was stored in the dead-letter topic."""
+        return self.buried_at
 
     def has_reason(self, error_type: str, reason: str) -> bool:
-        """Whether it belongs to the `Reason` with these fields."""
+        """Return whether this dead letter is counted under the `Reason` with these fields."""
         return error_type == self.error_type and reason in (self.reason, _pattern(self.reason))
 
 
-Edit = Callable[[Buried], Buried]
-"""Changes what is sent again: body, tag, keys, properties of the returned value count. A changed body gets a new id."""
+Buried = DeadLetterMessage
+"""An alias of `DeadLetterMessage`."""
+
+Edit = Callable[[DeadLetterMessage], DeadLetterMessage]
+"""A function that edits a dead letter before it is redriven.
+
+The body, tag, keys and properties of its result are used. A message with a changed body gets a new id.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Redriven:
-    """What became of one dead letter."""
+    """The result of redriving one dead letter."""
 
-    letter: Buried
+    letter: DeadLetterMessage
     receipt: Receipt | None
     error: TrimqError | None
 
@@ -126,16 +140,16 @@ class Redriven:
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterQueue:
-    """The number of a consumer group's dead letters."""
+    """The dead-letter counts of one consumer group."""
 
     group: str
     total: int
     open: int
-    """Those that have not been redriven."""
+    """The number that have not been redriven."""
     last_ms: int
-    """When the newest was stored."""
+    """The store time of the newest dead letter."""
     last_day: int
-    """Those of the last 24 hours."""
+    """The number stored in the last 24 hours."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,36 +158,36 @@ class Reason:
 
     error_type: str
     reason: str
-    """With # for the numbers and ids, if they vary."""
+    """Numbers and ids are replaced with # if they vary."""
     total: int
     open: int
     first_ms: int
     last_ms: int
     example_id: str
-    """The id of the newest."""
+    """The id of the newest dead letter."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reasons:
-    """Dead letters grouped by cause, the most open ones first."""
+    """Dead letters grouped by cause, in descending order of `Reason.open`."""
 
     reasons: Sequence[Reason]
     complete: bool
-    """False if there are older dead letters than those counted."""
+    """False if older dead letters exist that were not counted."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterPage:
     """One page of `Admin.browse_dead_letters`; `cursor` and `scanned` are as in `MessagePage`."""
 
-    letters: Sequence[Buried]
+    letters: Sequence[DeadLetterMessage]
     cursor: str
     scanned: int
 
 
 @dataclass(frozen=True, slots=True)
 class _Progress:
-    """The offsets of one queue that were redriven: all below `done`, and those marked one by one."""
+    """The redriven offsets of one queue: all below `done`, plus those marked individually."""
 
     done: int = 0
     marked: frozenset[int] = frozenset()
@@ -187,15 +201,15 @@ class _Progress:
 
 
 class DeadLetterAdmin(AdminBase):
-    """The calls of `Admin` for dead letters."""
+    """The dead-letter methods of `Admin`."""
 
     def dead_letters(self, group: str) -> AbstractAsyncContextManager[DeadLetters]:
-        """A consumer group's dead letters, to read and to redrive, for the length of the block."""
+        """Open a consumer group's dead letters for reading and redriving. Use it with `async with`."""
         return self._open_dead_letters(group)
 
     @asynccontextmanager
     async def _open_dead_letters(self, group: str) -> AsyncIterator[DeadLetters]:
-        """A topic without a route reads as empty, so first rule out an outage and a refused login."""
+        """A topic without a route reads as empty, so first rule out an outage or a rejected login."""
         topic = dlq_topic(check_group(group))
         groups = await self._every_group(topic)
         if await self._instance.namesrv.route(topic) is None:
@@ -208,7 +222,7 @@ class DeadLetterAdmin(AdminBase):
             yield DeadLetters(group, reader, producer, self._routed)
 
     async def dead_letter_queues(self, group: str = "") -> list[DeadLetterQueue]:
-        """The counts of all consumer groups that have dead letters, or of one; the most recent first."""
+        """Return the dead-letter counts of one consumer group, or of all that have any, most recent first."""
         at = await self._routed.leaders(topic=dlq_topic(group) if group else "")
         groups = {check_group(group)} if group else set()
         if not group:
@@ -251,15 +265,18 @@ class DeadLetterAdmin(AdminBase):
         reason: tuple[str, str] | None = None,
         cursor: str = "",
     ) -> DeadLetterPage:
-        """A page of a consumer group's dead letters, the newest first. `reason` is an error type and a reason."""
+        """Return a page of a consumer group's dead letters, newest first.
+
+        `reason` filters by an (error type, reason) pair, and `only_open` omits letters that were redriven.
+        """
         topic = dlq_topic(check_group(group))
         queues = await queue_ranges(self._routed, topic, await self._routed.leaders(topic=topic))
         if not any(each.messages for each in queues):
             return DeadLetterPage([], "", 0)
         progress = await self._redriven(group, queues)
 
-        def letter(message: Received) -> Buried:
-            return _buried(message, redriven=message.offset in progress.get(message.queue, ()))
+        def letter(message: Received) -> DeadLetterMessage:
+            return _dead_letter(message, redriven=message.offset in progress.get(message.queue, ()))
 
         def matches(message: Received) -> bool:
             it = letter(message)
@@ -275,7 +292,7 @@ class DeadLetterAdmin(AdminBase):
         while True:
             page = await self.browse_dead_letters(group, limit=min(limit, AT_ONCE_MAX), cursor=cursor)
             for it in page.letters:
-                key, at = (it.error_type, it.reason), to_ms(it.buried_at)
+                key, at = (it.error_type, it.reason), to_ms(it.dead_lettered_at)
                 known = found.get(key) or Reason(*key, 0, 0, at, at, it.id)
                 found[key] = replace(known, total=known.total + 1, open=known.open + (not it.redriven), first_ms=at)
             cursor, limit = page.cursor, limit - len(page.letters)
@@ -288,7 +305,10 @@ def _pattern(reason: str) -> str:
 
 
 def _merged(reasons: Iterable[Reason]) -> Iterator[Reason]:
-    """Error texts often contain an id, which would give every letter its own reason. `reasons` are newest first."""
+    """Merge reasons that differ only in numbers or ids. `reasons` must be sorted newest first.
+
+    Error texts often contain an id, which would otherwise give every letter its own reason.
+    """
     similar: dict[tuple[str, str], list[Reason]] = {}
     for each in reasons:
         similar.setdefault((each.error_type, _pattern(each.reason)), []).append(each)
@@ -302,7 +322,7 @@ def _merged(reasons: Iterable[Reason]) -> Iterator[Reason]:
 
 
 async def open_since(session: Session, at: Mapping[str, str], since_ms: int) -> dict[str, int]:
-    """Consumer group → its dead letters at these leaders that were stored since a time and not redriven, if any."""
+    """Count the dead letters stored since `since_ms` and not redriven, for each consumer group that has any."""
 
     async def offset(queue: Queue, code: int, header: SearchOffsetHeader | QueryOffsetHeader) -> int:
         ok = (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
@@ -337,7 +357,7 @@ async def _progress(instance: Instance, session: Session, group: str, queue: Que
 
 
 async def _marks(session: Session, group: str, queue: Queue, added: Sequence[int] = ()) -> frozenset[int] | None:
-    """The offsets that were redriven out of order, with these added. None if the broker keeps no marks."""
+    """Mark `added` as redriven out of order and return all marks, or None if the broker does not support them."""
     ext = {"consumerGroup": redrive_group(group), "topic": queue.topic, "queueId": str(queue.id)}
     ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
     response = await session.request(queue.group, RequestCode.MARK_REDRIVEN, ext, encode_body(added), ok=ok)
@@ -345,7 +365,7 @@ async def _marks(session: Session, group: str, queue: Queue, added: Sequence[int
 
 
 class DeadLetters:
-    """The dead letters of one consumer group. Made by `Admin.dead_letters`, lives in its block."""
+    """The dead letters of one consumer group. Only valid inside the block of `Admin.dead_letters`."""
 
     def __init__(self, group: str, reader: PullConsumer, producer: Producer, session: Session) -> None:
         self.group = group
@@ -356,8 +376,8 @@ class DeadLetters:
         self._instance = reader._instance
         self._prepared: set[str] = set()
 
-    async def read(self, *, again: bool = True) -> AsyncGenerator[Buried, None]:
-        """All dead letters, oldest first in each replica group; `again=False` leaves out those that were redriven."""
+    async def read(self, *, again: bool = True) -> AsyncGenerator[DeadLetterMessage, None]:
+        """Iterate over the dead letters, oldest first in each replica group. `again=False` skips redriven ones."""
         reader = self._reader
         for queue in await self._queues():
             first, end = await reader.bounds(queue)
@@ -368,55 +388,55 @@ class DeadLetters:
                 for message in batch.messages:
                     redriven = message.offset in progress
                     if message.offset < end and (again or not redriven):
-                        yield _buried(message, redriven=redriven)
+                        yield _dead_letter(message, redriven=redriven)
                 if batch.next_offset <= at:
                     break
                 at = batch.next_offset
 
-    async def find(self, id: str) -> Buried | None:
-        """The newest dead letter with this unique id."""
-        found: Buried | None = None
+    async def find(self, id: str) -> DeadLetterMessage | None:
+        """Return the newest dead letter with this unique id, or None."""
+        found: DeadLetterMessage | None = None
         async for letter in self.read():
             if letter.id == id:
                 found = letter
         return found
 
-    async def find_all(self, ids: Sequence[str]) -> list[Buried]:
-        """The newest dead letter with each of these ids, once each. Raises `NoRoute` if one is missing."""
+    async def find_all(self, ids: Sequence[str]) -> list[DeadLetterMessage]:
+        """Return the newest dead letter for each distinct id. Raises `NoRoute` if one is not found."""
         wanted = dict.fromkeys(ids)
         found = {letter.id: letter async for letter in self.read() if letter.id in wanted}
         if missing := [each for each in wanted if each not in found]:
-            raise NoRoute(f"{self.group} has no dead letter with the id {', '.join(missing)}", advice="")
+            raise NoRoute(f"{self.group} has no dead letter with id {', '.join(missing)}", advice="")
         return [found[each] for each in wanted]
 
-    async def at(self, queue: Queue, offset: int) -> Buried | None:
-        """The dead letter at an offset of one of the group's dead-letter queues."""
+    async def at(self, queue: Queue, offset: int) -> DeadLetterMessage | None:
+        """Return the dead letter at an offset in one of the group's dead-letter queues, or None."""
         if queue in await self._queues():
             for message in (await self._reader.read(queue, offset, max=1, wait=0)).messages:
                 if message.offset == offset:
                     progress = await _progress(self._instance, self._session, self.group, queue)
-                    return _buried(message, redriven=offset in progress)
+                    return _dead_letter(message, redriven=offset in progress)
         return None
 
     async def redrive(
         self,
-        letters: Sequence[Buried] | None = None,
+        letters: Sequence[DeadLetterMessage] | None = None,
         *,
         to: Literal["group", "topic"] = "group",
         edit: Edit | None = None,
         mark: bool = False,
     ) -> AsyncIterator[Redriven]:
-        """Send dead letters again: these, or all that were not redriven before. One result each, as they come.
+        """Redrive the given dead letters, or all that were not redriven before, and yield a result for each.
 
-        Letters that are named count as redriven afterwards only with `mark`.
-        A letter that cannot be sent gets its error and holds back the remembered progress, so that it is tried again.
-        Quarantined messages always go to their topic, since their group has no consumers.
+        Letters passed explicitly are recorded as redriven only if `mark` is true. A letter that cannot be sent yields
+        its error and is not recorded, so the next run retries it. Quarantined messages always go to their topic, since
+        their group has no consumers.
         """
         if self.group == QUARANTINE_GROUP:
             to = "topic"
         failed: set[Queue] = set()
-        some: list[tuple[Buried, Buried]] = []
-        size, most = 0, 1  # whoever stops after the first result has sent one
+        some: list[tuple[DeadLetterMessage, DeadLetterMessage]] = []
+        size, most = 0, 1  # start with one, so a caller that stops after the first result has sent only one
         async with aclosing(self.read(again=False) if letters is None else _each(letters)) as source:
             async for letter in source:
                 some.append((letter, letter if edit is None else edit(letter)))
@@ -429,9 +449,15 @@ class DeadLetters:
             yield done
 
     async def _redrive(
-        self, letters: Sequence[tuple[Buried, Buried]], to: str, failed: set[Queue], *, everything: bool, mark: bool
+        self,
+        letters: Sequence[tuple[DeadLetterMessage, DeadLetterMessage]],
+        to: str,
+        failed: set[Queue],
+        *,
+        everything: bool,
+        mark: bool,
     ) -> list[Redriven]:
-        """Send these at once, each as its second form, and remember which were sent."""
+        """Send a batch of (original, edited) letters, and record which were sent."""
         for name in (
             sorted({letter.queue.group for letter, _ in letters} - self._prepared) if everything or mark else ()
         ):
@@ -456,10 +482,12 @@ class DeadLetters:
             await BrokerApi(self._instance).commit(redrive_group(self.group), queue, offset, set_back=True)
         for queue, offsets in out_of_order.items():
             if await _marks(self._session, self.group, queue, offsets) is None:
-                log.warning("the broker cannot mark single dead letters as redriven", extra={"group": queue.group})
+                log.warning("the broker cannot mark individual dead letters as redriven", extra={"group": queue.group})
         return results
 
-    def _outgoing(self, letter: Buried, sent: Buried, to: str) -> tuple[Message, str, Queue | None] | BadRequest:
+    def _outgoing(
+        self, letter: DeadLetterMessage, sent: DeadLetterMessage, to: str
+    ) -> tuple[Message, str, Queue | None] | BadRequest:
         properties = {
             name: value for name, value in sent.properties.items() if name.encode(errors="replace") not in BROKER_OWNED
         }
@@ -471,8 +499,8 @@ class DeadLetters:
             topic, queue = retry_topic(self.group), Queue(retry_topic(self.group), letter.queue.group, 0)
             _put(properties, "RETRY_TOPIC", letter.topic if has_origin else None)
         elif not has_origin:
-            advice = "redrive it to its group, or send it again with trimq send"
-            return BadRequest("the dead letter does not name the topic that it came from", advice=advice)
+            advice = "redrive it to its group, or resend it with trimq send"
+            return BadRequest("the dead letter does not record its original topic", advice=advice)
         message = Message(topic=topic, body=sent.body, flag=sent.flag)
         if sent.body == letter.body:
             message = replace(message, id=letter.id)
@@ -482,25 +510,25 @@ class DeadLetters:
         try:
             return message, prepare_stored(properties), queue
         except BadRequest as error:
-            return BadRequest(f"{error.message}; trimq dlq edit --set NAME= removes a property")
+            return BadRequest(f"{error.message}; remove a property with trimq dlq edit --set NAME=")
 
     async def _queues(self) -> Sequence[Queue]:
         try:
             return await self._reader.queues(self._topic)
         except NoRoute:
-            return ()  # there has never been a dead letter
+            return ()  # the group has never had a dead letter
 
     async def _create_redrive_group(self, replica_group: str) -> None:
-        """For brokers that do not create a consumer group on its first use."""
+        """Create the redrive group, for brokers that do not create consumer groups on first use."""
         name = redrive_group(self.group)
-        with suppress(Denied):  # only admins create groups by request; for others its first use does, or says why not
+        with suppress(Denied):  # only admins may create groups; for other accounts, first use creates it or fails
             if await get_policy(self._instance, replica_group, name) is None:
                 config = SubscriptionGroupConfig(groupName=name, retryQueueNums=0)
                 await put_group(self._session, replica_group, to_builtins(config))
         self._prepared.add(replica_group)
 
 
-async def _each(letters: Sequence[Buried]) -> AsyncGenerator[Buried, None]:
+async def _each(letters: Sequence[DeadLetterMessage]) -> AsyncGenerator[DeadLetterMessage, None]:
     for letter in letters:
         yield letter
 
@@ -512,9 +540,9 @@ def _put(properties: dict[str, str], name: str, value: str | None) -> None:
         properties.pop(name, None)
 
 
-def _buried(message: Received, *, redriven: bool) -> Buried:
+def _dead_letter(message: Received, *, redriven: bool) -> DeadLetterMessage:
     failed_ms = message.all_properties.get(FIRST_FAILURE, "")[:18]
-    return Buried(
+    return DeadLetterMessage(
         message.id,
         message.all_properties.get("RETRY_TOPIC", message.topic),
         message.queue,

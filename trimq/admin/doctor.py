@@ -1,7 +1,7 @@
-"""Health checks of a cluster: what is wrong, the evidence, and what to do next.
+"""Cluster health checks. Each finding gives the problem, the evidence and the next step.
 
 The data comes from ordinary admin requests, and the rules are pure functions of the responses. A check that could not
-be made is a finding with the state `unknown`, so no findings means that all checks passed.
+run produces a finding with the state `unknown`, so no findings means that all checks passed.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from trimq.admin.consumers import Summary, connected, is_internal_group, lags_of
 from trimq.admin.dead_letters import open_since
 from trimq.admin.inner_account import REMEDY, stranded_groups
 from trimq.admin.placement import reopened_topics
+from trimq.admin.plural import plural
 from trimq.admin.replica_groups import GroupReport, statuses
 from trimq.admin.session import Session, all_groups, in_parallel, open_session
 from trimq.admin.topics import counted
@@ -38,46 +39,46 @@ __all__ = ["Finding", "Machine", "examine", "examine_with", "of_consumers", "of_
 
 
 BEHIND_BYTES = 16 << 20
-"""A replica that lacks more would not take over at once."""
+"""A replica that lags by more than this could not take over immediately."""
 CLOCK_MS = 2_000
-"""Clocks may differ, and move against the time that passes, by so much."""
+"""The tolerated clock skew between brokers, and the tolerated jump of one clock."""
 SLOW_MS = 100
-"""A disk whose every second write takes longer is slow."""
+"""A disk is slow if its median write takes longer than this."""
 FULL = 0.9
-STANDS_MS = 60_000
-"""A consumer that finished nothing for so long, while messages wait, stands still."""
+STALLED_MS = 60_000
+"""A consumer is stalled if it has finished no message for this long while messages are waiting."""
 QUERIED_MAX = 64
-"""Consumers of one group that are asked what they do."""
+"""The maximum number of a group's consumers whose status is requested, per broker."""
 GROWING_MIN = 100
 """A smaller lag is not reported as growing."""
 UNCOMMITTED_S = 10
-"""Consumers commit every 5 s, so the arrivals of twice that time are no real lag."""
+"""Consumers commit every 5 s, so messages that arrived within twice that time do not count as lag."""
 GROWING_RATIO = 1.1
-"""For the same reason, a minute's rates of a healthy group may differ by this factor."""
+"""For the same reason, a healthy group's one-minute rates may differ by this factor."""
 NEW_MS = 3_600_000
-"""A dead letter is new for this long."""
+"""A dead letter counts as new for this long."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
     what: str
     seen: str
-    """How one sees it."""
+    """The evidence."""
     next: str
-    """What to do."""
+    """The recommended next step."""
     state: Literal["unhealthy", "unknown"] = "unhealthy"
-    """`unknown`: a check could not be made, so there may or may not be a fault."""
+    """`unknown` means that a check could not run, so there may or may not be a fault."""
 
 
 def _unchecked(subject: str, error: BaseException) -> Finding:
     denied = isinstance(error, Denied) or (isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION)
-    advice = "set TRIMQ_USER and TRIMQ_SECRET to an account that has the right --look"
+    advice = "set TRIMQ_USER and TRIMQ_SECRET to an account with the --look right"
     retry = "fix the cause, then run trimq doctor again"
     return Finding(f"{subject} could not be checked", str(error), advice if denied else retry, "unknown")
 
 
 async def _checked(subject: str, check: Awaitable[list[Finding]]) -> list[Finding]:
-    """The findings of a check, or the finding that it failed."""
+    """Return the findings of a check, or a single `unknown` finding if the check fails."""
     try:
         return await check
     except* TrimqError as errors:
@@ -86,13 +87,13 @@ async def _checked(subject: str, check: Awaitable[list[Finding]]) -> list[Findin
 
 
 async def examine(namesrv: str) -> list[Finding]:
-    """What is wrong, as `trimq doctor` says it."""
+    """Run all checks and return the findings that `trimq doctor` prints."""
     async with open_session(namesrv) as session:
         return await examine_with(session, SystemClock())
 
 
 async def examine_with(session: Session, clock: Clock) -> list[Finding]:
-    """The same, asked through this session by somebody with this clock."""
+    """Run all checks using the given session and clock."""
     return await _checked("the cluster", _examine(session, clock))
 
 
@@ -102,15 +103,19 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
     found += [
         Finding(
             f"{name} is down",
-            f"all its replicas have left the name server, the last one at {', '.join(broker.brokerAddrs.values())}",
-            f"start it; if it is gone for good, trimq broker delete {name} --force",
+            "none of its replicas is registered with the name server; last seen at "
+            f"{', '.join(broker.brokerAddrs.values())}",
+            f"start it; to remove it permanently, run trimq broker delete {name} --force",
         )
         for name, broker in info.missing.items()
     ]
     brokers = [broker for broker in all_groups(info) if broker.brokerName in info.brokerAddrTable]
     if not brokers:
-        nobody = "the name server has no broker"
-        return [*found, Finding("no broker is registered", nobody, "start brokers whose namesrvAddr names this server")]
+        seen = "the name server lists no brokers"
+        return [
+            *found,
+            Finding("no broker is registered", seen, "start a broker with this name server in its namesrvAddr"),
+        ]
     groups = await in_parallel(brokers, partial(statuses, session))
     found += [finding for group in groups for finding in of_group(group)]
     found += await _of_hosts(session, groups, clock)
@@ -118,18 +123,18 @@ async def _examine(session: Session, clock: Clock) -> list[Finding]:
     if leaders:
         found += await _checked("consumer groups", _of_consumer_groups(session, clock, leaders))
         found += await _checked("dead letters", _of_dead_letters(session, clock, leaders))
-    if ours := [group for group in groups if group.leader is not None]:
-        for cluster in sorted({group.cluster for group in ours}):
-            members = {group.name: group.addresses[0] for group in ours if group.cluster == cluster}
+    if trimq_groups := [group for group in groups if group.leader is not None]:
+        for cluster in sorted({group.cluster for group in trimq_groups}):
+            members = {group.name: group.addresses[0] for group in trimq_groups if group.cluster == cluster}
             if len(members) > 1:
                 found += await _checked("the catalog", _of_catalogs(session, clock, cluster, members))
-        addresses = [address for group in ours for address in group.addresses]
-        found += await _checked("accounts", _of_listeners(session, addresses, ours[0].addresses[0]))
+        addresses = [address for group in trimq_groups for address in group.addresses]
+        found += await _checked("accounts", _of_listeners(session, addresses, trimq_groups[0].addresses[0]))
     return found
 
 
 async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding]:
-    """Clients pick any name server, so each has to respond and to know every replica group."""
+    """Check that every name server responds and lists every replica group, since clients may pick any of them."""
 
     async def registered(address: str) -> set[str] | TrimqError:
         try:
@@ -144,33 +149,33 @@ async def _of_name_servers(session: Session, first: ClusterInfo) -> list[Finding
     for address, table in tables.items():
         if isinstance(table, TrimqError):
             advice = "start it, or remove it from the list of name servers"
-            found.append(Finding(f"name server {address} does not answer", table.message, advice))
+            found.append(Finding(f"name server {address} is not responding", table.message, advice))
         elif lacking := ", ".join(sorted(known - table)):
-            seen = "another name server has it, so clients get different routes"
+            seen = "other name servers list it, so clients get inconsistent routes"
             advice = "list every name server in the namesrvAddr of every broker"
-            found.append(Finding(f"name server {address} does not know {lacking}", seen, advice))
+            found.append(Finding(f"name server {address} is missing {lacking}", seen, advice))
     return found
 
 
 async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Mapping[str, str]) -> list[Finding]:
-    """Where the replica groups of one cluster disagree."""
+    """Check that the replica groups of one cluster agree on topic kinds and catalog entries."""
     catalogs, topics = await read_catalogs(session, leaders), await topic_tables(session, leaders)
     found = [
         Finding(
-            f"the topic {topic} is of different kinds",
+            f"the kind of topic {topic} differs between replica groups",
             "; ".join(f"{group}: {kind}" for group, kind in kinds.items()),
-            "give it the same attributes everywhere, or delete it where its kind is wrong",
+            "set the same attributes in every replica group, or delete the topic where its kind is wrong",
         )
         for topic, kinds in kind_conflicts(topics).items()
     ]
     for group, table in topics.items():
         if reopened := ", ".join(reopened_topics(table, cluster, group)[:NAMED_MAX]):
-            seen = "they would be lost if it is stopped for good"
+            seen = "these messages will be lost if the replica group is removed"
             advice = f"trimq broker drain {group}"
-            found.append(Finding(f"{group} is drained, but takes messages of {reopened}", seen, advice))
+            found.append(Finding(f"{group} is drained but still accepts messages for {reopened}", seen, advice))
     if catalogs and (older := ", ".join(sorted(leaders.keys() - catalogs.keys()))):
-        seen = "this version does not hand out its catalog"
-        found.append(Finding(f"the catalog of {older} could not be checked", seen, "upgrade it", "unknown"))
+        seen = "this broker version does not expose its catalog"
+        found.append(Finding(f"the catalog of {older} could not be checked", seen, "upgrade the brokers", "unknown"))
     alike: dict[Difference, list[str]] = {}
     for each in differences(catalogs, topics, clock.wall_ms()):
         alike.setdefault(replace(each, subject=""), []).append(each.subject)
@@ -178,7 +183,7 @@ async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Ma
         named = ", ".join(subjects[:NAMED_MAX]) + (f" (+{len(subjects) - NAMED_MAX:,})" if subjects[NAMED_MAX:] else "")
         groups, others = ", ".join(each.groups), ", ".join(each.others)
         if each.problem == "missing":
-            found.append(Finding(f"{others} does not have {named}", f"it exists in {groups}", "trimq broker sync"))
+            found.append(Finding(f"{others} is missing {named}", f"it exists in {groups}", "trimq broker sync"))
         elif each.problem == "deleted":
             again = "repeat the deletion while all replica groups are up"
             found.append(Finding(f"{groups} still has {named}", f"it was deleted in {others}", again))
@@ -189,16 +194,16 @@ async def _of_catalogs(session: Session, clock: Clock, cluster: str, leaders: Ma
 
 
 async def _of_consumer_groups(session: Session, clock: Clock, leaders: Mapping[str, str]) -> list[Finding]:
-    """Check them at these replica groups; each of the others has a finding of its own."""
+    """Check consumer groups at these leaders. Replica groups without a leader have their own findings."""
     consumers = await summaries(session, leaders=leaders)
     late = [each for each in consumers if each.behind and each.consumers and not is_internal_group(each.group)]
-    stalled = await in_parallel(late, partial(_standing, session, clock, leaders))
+    stalled = await in_parallel(late, partial(_stalled_members, session, clock, leaders))
     growing = await in_parallel(late, partial(_growing, session, leaders))
     return [*of_consumers(consumers), *(finding for each in stalled + growing for finding in each)]
 
 
 async def _growing(session: Session, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
-    """Compare how far queue ends and the group's offsets moved in the last minute, as the brokers sampled them."""
+    """Check for growing lag by comparing the incoming and consumption rates that brokers sampled in the last minute."""
     if group.behind < GROWING_MIN:
         return []
     addresses = list(leaders.values())
@@ -212,14 +217,14 @@ async def _growing(session: Session, leaders: Mapping[str, str], group: Summary)
             continue
         arriving, _ = await counted(session, "TOPIC_PUT_NUMS", topic, addresses)
         finished, last_day = await counted(session, "GROUP_GET_NUMS", f"{topic}@{group.group}", addresses)
-        # A group that has just started has no samples yet: its rate is not 0, but unknown.
+        # A group that has just started has no samples yet, so its rate is unknown rather than 0.
         if last_day and arriving > finished * GROWING_RATIO and lag > arriving * UNCOMMITTED_S:
             found.append(
                 Finding(
                     f"the lag of {group.group} in {topic} is growing",
-                    f"it is {lag:,}; in the last minute {arriving:,.1f} messages a second arrived,"
-                    f" and it finished {finished:,.1f}",
-                    f"add consumers, or make them faster; trimq group show {quote(group.group)}",
+                    f"lag is {lag:,}; in the last minute, {arriving:,.1f} messages/s arrived and {finished:,.1f} "
+                    "messages/s were consumed",
+                    f"add consumers or speed them up; see trimq group show {quote(group.group)}",
                 )
             )
     return found
@@ -229,18 +234,19 @@ async def _of_dead_letters(session: Session, clock: Clock, leaders: Mapping[str,
     return [
         Finding(
             f"{group} has new dead letters",
-            f"{count:,} from the last hour, not redriven",
-            f"see why with trimq dlq show {quote(group)}; after the fix, trimq dlq redrive {quote(group)} --all",
+            f"{count:,} in the last hour, not redriven",
+            f"inspect them with trimq dlq show {quote(group)}; after fixing the cause, run trimq dlq redrive "
+            f"{quote(group)} --all",
         )
         for group, count in (await open_since(session, leaders, clock.wall_ms() - NEW_MS)).items()
     ]
 
 
 def of_group(group: GroupReport) -> Iterator[Finding]:
-    """What is wrong with a replica group."""
+    """Yield the findings for a replica group."""
     command = f"trimq broker show {group.name}"
     if group.foreign:
-        seen = "Apache's brokers do not report the state of their replicas"
+        seen = "Apache RocketMQ brokers do not report the state of their replicas"
         yield Finding(f"{group.name} could not be checked", seen, f"trimq admin haStatus -b {group.name}", "unknown")
         return
     if refusals := group.refusals:
@@ -250,47 +256,47 @@ def of_group(group: GroupReport) -> Iterator[Finding]:
             return
     if group.replicas is None:
         yield Finding(
-            f"no replica of {group.name} answers",
-            f"the name server has it at {', '.join(group.addresses)}, which cannot be reached from here",
-            "start its brokers; if they run, set brokerIP1 in their files to an address that clients reach",
+            f"no replica of {group.name} is responding",
+            f"it is registered at {', '.join(group.addresses)}, which is unreachable from this machine",
+            "start its brokers; if they are running, set brokerIP1 to an address that clients can reach",
         )
         return
     silent = [node for node, replica in sorted(group.replicas.items()) if not replica.pid]
     silent = [node for node in silent if group.replicas[node].addr not in refusals]
     if group.leader is None:
-        count = f"{len(silent)} of {len(group.replicas)} replicas do not answer: {', '.join(silent)}"
-        seen = count if silent else "all replicas answer: an election may be under way"
-        yield Finding(f"{group.name} has no leader: nothing can be sent there", seen, command)
+        count = f"{len(silent)} of {len(group.replicas)} replicas not responding: {', '.join(silent)}"
+        seen = count if silent else "all replicas are responding; an election may be in progress"
+        yield Finding(f"{group.name} has no leader and cannot accept messages", seen, command)
     for node in silent:
         replica = group.replicas[node]
         yield Finding(
-            f"{node} of {group.name} does not answer",
-            f"its clients' address is {replica.addr or 'not known'}",
-            f"start it; if it is gone for good, trimq broker remove-replica {group.name} {node}",
+            f"{node} of {group.name} is not responding",
+            f"its client address is {replica.addr or 'unknown'}",
+            f"start it; to remove it permanently, run trimq broker remove-replica {group.name} {node}",
         )
     leader = group.replicas.get(group.leader or "")
     for node, replica in sorted(group.replicas.items()):
         if replica.detail:
-            yield Finding(f"{node} of {group.name} is not well", replica.detail, command)
+            yield Finding(f"{node} of {group.name} is unhealthy", replica.detail, command)
         lacks = leader.lastPosition - replica.lastPosition if leader is not None and replica.pid else 0
         if lacks > BEHIND_BYTES:
             yield Finding(
-                f"{node} of {group.name} is behind",
-                f"it lacks {lacks >> 20:,} MiB of the leader's log",
-                "look again in a minute: if that grows, its disk or network is too slow",
+                f"{node} of {group.name} is lagging",
+                f"its log is {lacks >> 20:,} MiB behind the leader's",
+                "check again in a minute; if the lag grows, its disk or network is too slow",
             )
 
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """What a replica says of the machine that it runs on."""
+    """A replica's statistics about the machine that it runs on."""
 
     name: str
     group: str
     figures: Mapping[str, str]
-    """As in `trimq admin brokerStatus`."""
+    """The statistics shown by `trimq admin brokerStatus`."""
     ahead_ms: int = 0
-    """Its clock against the one here."""
+    """How far the machine's clock is ahead of the local clock."""
 
 
 async def _of_hosts(session: Session, groups: Sequence[GroupReport], clock: Clock) -> list[Finding]:
@@ -317,21 +323,26 @@ async def _of_hosts(session: Session, groups: Sequence[GroupReport], clock: Cloc
 
 
 def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
-    """What is wrong with clocks, disks and installations."""
-    set_clock = "keep its clock by NTP (chronyc tracking): delays, retention and consumers' start times follow it"
+    """Yield the findings for clocks, disks, background tasks and installations."""
+    set_clock = (
+        "synchronize its clock with NTP (check chronyc tracking); delays, retention and consumer start times depend "
+        "on it"
+    )
     usual = median(machine.ahead_ms for machine in machines) if machines else 0
     for machine in machines:
         if diverged := int(machine.figures.get("divergedMessages", 0)):
             yield Finding(
-                f"{machine.name} has messages that its group lost",
-                f"{diverged:,} committed messages are saved in its store: {machine.figures.get('divergedFiles', '')}",
-                f"on that machine: trimq admin diverged resend FILE -g {machine.group}, then delete the file",
+                f"{machine.name} has messages that its replica group lost",
+                f"its store has a copy of {plural(diverged, 'committed message')}: "
+                f"{machine.figures.get('divergedFiles', '')}",
+                f"on that machine, run trimq admin diverged resend FILE -g {machine.group}, then delete the file",
             )
         if failures := int(machine.figures.get("taskFailuresPerMinute", 0)):
             yield Finding(
-                f"a background task of {machine.name} fails",
-                f"it failed {failures} times in the last minute: delays, retries or compaction may be held up",
-                "its log has the traceback: please report it as a bug",
+                f"a background task of {machine.name} is failing",
+                f"{plural(failures, 'failure')} in the last minute; delayed messages, retries or compaction may "
+                "be stalled",
+                "see the traceback in the broker's log, and report it as a bug",
             )
         moved = int(machine.figures.get("clockMovedMs", 0))
         if abs(moved) > CLOCK_MS:
@@ -342,24 +353,26 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
         elif abs(machine.ahead_ms - usual) > CLOCK_MS:
             apart = machine.ahead_ms - usual
             seen = f"it is {abs(apart) / 1000:,.0f} s {'ahead of' if apart > 0 else 'behind'} the others"
-            yield Finding(f"the clock of {machine.name} is wrong", seen, set_clock)
+            yield Finding(f"the clock of {machine.name} is skewed", seen, set_clock)
         if float(machine.figures.get("diskWriteMs", 0)) > SLOW_MS:
             yield Finding(
                 f"the disk of {machine.name} is slow",
-                f"half of its writes took longer than {SLOW_MS} ms within the last minute",
-                f"iostat -x 1 there; trimq broker transfer {machine.group} moves leadership away meanwhile",
+                f"median write latency exceeded {SLOW_MS} ms in the last minute",
+                "run iostat -x 1 on that machine; meanwhile, move leadership with trimq broker transfer "
+                f"{machine.group}",
             )
         used = float(machine.figures.get("commitLogDiskRatio", 0))
         if used > FULL:
             yield Finding(
                 f"the disk of {machine.name} is nearly full",
-                f"{used:.0%} are used. {machine.figures.get('commitLogDirCapacity', '')}".strip(),
-                "trimq admin deleteExpiredCommitLog, or make room: a full replica stores nothing more",
+                f"{used:.0%} used. {machine.figures.get('commitLogDirCapacity', '')}".strip(),
+                "free disk space, or run trimq admin deleteExpiredCommitLog; a replica with a full disk cannot "
+                "store messages",
             )
     if stranded := ", ".join(stranded_groups((machine.group, machine.figures) for machine in machines)):
         yield Finding(
-            f"logical queues of {stranded} cannot be read in full or moved",
-            "accounts are on, and brokers have none with which to log in to other replica groups",
+            f"logical queues of {stranded} cannot be fully read or moved",
+            "authentication is enabled, but the brokers have no credentials for other replica groups",
             REMEDY,
         )
     versions: dict[str, list[str]] = {}
@@ -367,14 +380,14 @@ def of_machines(machines: Sequence[Machine]) -> Iterator[Finding]:
         versions.setdefault(machine.figures.get("trimqVersion", "older"), []).append(machine.name)
     if len(versions) > 1:
         yield Finding(
-            "brokers run different versions",
+            "brokers are running different versions",
             "; ".join(f"{version}: {', '.join(names)}" for version, names in sorted(versions.items())),
-            "install the newest everywhere and restart one broker after the other",
+            "install the latest version on every machine, then restart the brokers one at a time",
         )
 
 
-async def _standing(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
-    """Members of a late consumer group that hold messages and finish none."""
+async def _stalled_members(session: Session, clock: Clock, leaders: Mapping[str, str], group: Summary) -> list[Finding]:
+    """Find members of a lagging consumer group that hold messages but finish none."""
     waiting: dict[MQ, int] = {}
     members: dict[str, str] = {}  # client id → a broker that it is connected to
     for address in leaders.values():
@@ -387,7 +400,7 @@ async def _standing(session: Session, clock: Clock, leaders: Mapping[str, str], 
         ext = {"consumerGroup": group.group, "clientId": client, "jstackEnable": "false"}
         try:
             response = await session.request(address, RequestCode.GET_CONSUMER_RUNNING_INFO, ext)
-        except TrimqError as error:  # its group's messages have waited for long, and it may be the cause
+        except TrimqError as error:  # the group has old unconsumed messages, and this client may be the cause
             found.append(_unchecked(f"{client} ({group.group})", error))
             continue
         found += of_member(group.group, client, ConsumerRunningInfo.from_json(response.body), waiting, clock.wall_ms())
@@ -395,7 +408,7 @@ async def _standing(session: Session, clock: Clock, leaders: Mapping[str, str], 
 
 
 async def _waiting(session: Session, group: str, address: str) -> dict[MQ, int]:
-    """Queue → for how long the group's next message has waited there, in ms."""
+    """Return the stalled queues, each with the time in ms that the group's next message has been waiting."""
     found: dict[MQ, int] = {}
     stats = await progress_at(session, group, "", address)
     for topic in sorted({mq.topic for mq in stats.offsetTable}) if stats is not None else ():
@@ -403,71 +416,73 @@ async def _waiting(session: Session, group: str, address: str) -> dict[MQ, int]:
         ok = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
         response = await session.request(address, RequestCode.QUERY_CONSUME_TIME_SPAN, ext, ok=ok)
         spans = TimeSpans.from_json(response.body).consumeTimeSpanSet if response.code == ResponseCode.SUCCESS else ()
-        found |= {span.messageQueue: span.delayTime for span in spans if span.delayTime > STANDS_MS}
+        found |= {span.messageQueue: span.delayTime for span in spans if span.delayTime > STALLED_MS}
     return found
 
 
 def of_member(
     group: str, client: str, info: ConsumerRunningInfo, waiting: Mapping[MQ, int], now_ms: int
 ) -> Iterator[Finding]:
-    """What is wrong with a consumer by its own account. `waiting`: queue → ms for which its next message waits.
+    """Yield a finding if a consumer's own report shows that it is stalled.
+
+    `waiting` maps each queue to the time in ms that its next message has been waiting.
 
     A slow consumer leaves some queues waiting while it works on others, so progress in any queue counts. A queue that
-    is consumed in order needs progress of its own: one message can block it while the others go on.
+    is consumed in order must make progress itself, because one message can block it while the others continue.
     """
     started = info.properties.get("PROP_CONSUMER_START_TIMESTAMP", "")
     started_ms = int(started) if started.isdecimal() and len(started) <= 15 else 0
     latest_ms = max((queue.lastConsumeTimestamp for queue in info.queues.values()), default=0)
-    stands = {
+    stalled = {
         mq: waiting[mq]
         for mq, queue in info.queues.items()
         if mq in waiting
         and queue.cachedMsgCount
-        and now_ms - max(started_ms, queue.lastConsumeTimestamp if queue.locked else latest_ms) > STANDS_MS
+        and now_ms - max(started_ms, queue.lastConsumeTimestamp if queue.locked else latest_ms) > STALLED_MS
     }
-    if stands:
-        worst = max(stands, key=lambda mq: stands[mq])
+    if stalled:
+        worst = max(stalled, key=lambda mq: stalled[mq])
         yield Finding(
-            f"a consumer of {group} stands still",
-            f"{client} holds messages of {len(stands)} queues and finishes none; the next one of {worst.topic}"
-            f" {worst.brokerName}:{worst.queueId} waits for {stands[worst] // 1000:,} s",
-            f"trimq group members {quote(group)} {quote(client)} --stacks shows what it is doing",
+            f"a consumer of {group} is stalled",
+            f"{client} holds messages from {plural(len(stalled), 'queue')} but is not finishing any; the next "
+            f"message in {worst.topic} {worst.brokerName}:{worst.queueId} has waited {stalled[worst] // 1000:,} s",
+            f"view its stack traces with trimq group members {quote(group)} {quote(client)} --stacks",
         )
 
 
 def of_consumers(groups: Sequence[Summary]) -> Iterator[Finding]:
-    """What is wrong with consumer groups."""
+    """Yield the findings for consumer groups."""
     for group in groups:
         if is_internal_group(group.group):
             continue
         command = f"trimq group show {quote(group.group)}"
         for warning in group.warnings:
             if warning.startswith("client id "):
-                own = "give each client an id (instance name) of its own"
+                own = "give each client a unique id (instance name)"
                 yield Finding(f"clients of {group.group} share an id", warning, f"{own}; {command}")
             else:
-                yield Finding(f"{group.group} gets only part of its messages", warning, command)
+                yield Finding(f"{group.group} receives only some of its messages", warning, command)
         if group.behind and not group.consumers:
-            waiting = f"{group.behind:,} messages wait for it"
-            yield Finding(f"{group.group} has no consumer", waiting, f"start one; {command}")
+            waiting = f"its backlog is {plural(group.behind, 'message')}"
+            yield Finding(f"{group.group} has no consumers", waiting, f"start a consumer; {command}")
 
 
 async def _of_listeners(session: Session, addresses: Sequence[str], leader: str) -> list[Finding]:
-    """Whether strangers may do everything."""
+    """Check for brokers that listen on a non-loopback address without authentication."""
     open_to_others = [each for each in addresses if not _is_loopback(each)]
     if not open_to_others:
         return []
     users = await session.request(
         leader, RequestCode.AUTH_LIST_USER, ok=(ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION)
     )
-    # Only a broker without accounts refuses this request because it came from another machine.
+    # Only a broker without accounts rejects this request because it came from another machine.
     refused_by_account = users.code != ResponseCode.SUCCESS and "adminAllowFrom" not in users.remark
     if refused_by_account or users.body not in (b"", b"[]"):
         return []
     return [
         Finding(
-            "whoever reaches the brokers may send, read and look",
-            f"there is no account, and {open_to_others[0]} is not on this machine alone",
+            "anyone who can reach the brokers can send and read messages and view the cluster",
+            f"no accounts exist, and {open_to_others[0]} is not a loopback address",
             "trimq account create root --admin",
         )
     ]

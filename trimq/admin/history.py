@@ -1,6 +1,7 @@
-"""Cron schedules, cuts and past offsets.
+"""Cron schedules, savepoints and historical offsets.
 
-Each schedule is kept by one replica group of its topic. A cut has a part in every replica group.
+Each schedule is stored in one of its topic's replica groups. A savepoint has a part in every replica group. The
+protocol and the stored formats call a savepoint a "cut".
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from zlib import crc32
 import anyio
 
 from trimq.admin.base import AdminBase
+from trimq.admin.plural import plural
 from trimq.admin.session import Session, in_parallel
 from trimq.admin.topics import queue_offsets, topic_table
 from trimq.client.encoding import BODY_BYTES_MAX, is_postponed, prepare
@@ -28,13 +30,14 @@ from trimq.wire.codes import RequestCode
 __all__ = [
     "Cut",
     "HistoryAdmin",
+    "Savepoint",
     "Schedule",
     "StoredSchedule",
-    "cut_places",
-    "cuts_at",
     "get_schedule",
     "put_schedule",
-    "restore_cut",
+    "restore_savepoint",
+    "savepoint_places",
+    "savepoints_at",
     "schedules_at",
 ]
 
@@ -43,32 +46,37 @@ SEARCH_PAUSE_S = 0.05
 
 @dataclass(frozen=True, slots=True, order=True)
 class Schedule:
-    """A message that the brokers send again and again."""
+    """A cron schedule on which the brokers send a message."""
 
     topic: str
     name: str
     group: str
-    """The replica group that keeps it."""
+    """The replica group that stores the schedule."""
     cron: str
     zone: str
     due: datetime
-    """Its next occurrence."""
+    """The time of the next occurrence."""
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
-    """A named place in the log of each replica group."""
+class Savepoint:
+    """A named position in the log of every replica group."""
 
     name: str
     at: datetime
     groups: Sequence[str]
     missing: Sequence[str]
-    """Replica groups that should have it too: making it was broken off, or they are gone."""
+    """Replica groups that should have the savepoint but do not, because its creation was interrupted or they are down.
+    """
+
+
+Cut = Savepoint
+"""An alias of `Savepoint`."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoredSchedule:
-    """A schedule with its message, as a broker keeps it."""
+    """A schedule and its message, as stored by a broker."""
 
     topic: str
     name: str
@@ -80,12 +88,12 @@ class StoredSchedule:
 
 
 class HistoryAdmin(AdminBase):
-    """The calls of `Admin` for schedules, cuts and past offsets."""
+    """The methods of `Admin` for schedules, savepoints and historical offsets."""
 
     async def set_schedule(self, message: Message, name: str, cron: str, zone: str = "UTC") -> Schedule:
         """Create or replace a schedule; see `Client.repeat`."""
         if is_postponed(message) or message.order_key or message.lite_topic:
-            raise BadRequest("a repeating message has neither a delay nor an order_key or lite_topic")
+            raise BadRequest("a message on a cron schedule cannot have a delay, order_key or lite_topic")
         topic, routes = check_topic(message.topic), self._instance.routes
         outgoing = prepare(message, BODY_BYTES_MAX + 1)
         if await routes.refresh(topic) is None:
@@ -93,19 +101,20 @@ class HistoryAdmin(AdminBase):
         groups = [each.group for each in await self._schedule_copies(topic, name)][:1]
         groups = groups or sorted({routes.owner(queue) for queue in (await routes.route(topic)).write_queues})
         if not groups:
-            raise NoRoute(f"no queue of {topic!r} may be written", advice="check the permission of topic and broker")
+            raise NoRoute(f"topic {topic!r} has no writable queue", advice="check the topic and broker permissions")
         group = groups[crc32(name.encode()) % len(groups)]
         stored = StoredSchedule(topic, name, cron, zone, outgoing.properties, message.flag, outgoing.body)
         await put_schedule(self._routed, group, stored)
-        # Somebody who saw another route may have chosen another group. All keep the first by name.
+        # A concurrent caller with a different route may have chosen another replica group. Every caller keeps the copy
+        # in the first replica group by name.
         copies = await self._schedule_copies(topic, name)
         await self._delete_schedules(copies[1:])
         if not copies:
-            raise NoRoute(f"the schedule {name} was cancelled meanwhile, or {group} left", advice="declare it again")
+            raise NoRoute(f"schedule {name} was cancelled concurrently, or {group} went down", advice="set it again")
         return copies[0]
 
     async def schedules(self, topic: str | None = None) -> Sequence[Schedule]:
-        """The cron schedules (`Client.repeat`) of one topic, or of all."""
+        """Return the cron schedules (see `Client.repeat`) of one topic, or of all topics."""
         await self._routed.require_all(topic=topic or "")
         found = await self._schedules(topic or "")
         if not found:
@@ -113,7 +122,7 @@ class HistoryAdmin(AdminBase):
         return found
 
     async def cancel_schedule(self, topic: str, name: str) -> bool:
-        """End a schedule; False if the topic has none of this name."""
+        """Cancel a schedule. Returns False if the topic has no schedule with this name."""
         copies = await self._schedule_copies(check_topic(topic), name)
         await self._delete_schedules(copies)
         if not copies:
@@ -121,14 +130,14 @@ class HistoryAdmin(AdminBase):
         return bool(copies)
 
     async def _require_visible(self, topic: str) -> None:
-        """Raise unless an empty list means that there are no schedules: brokers omit what the account may not see."""
+        """Raise `Denied` if an empty list of schedules may be due to the account's rights."""
         group = (await self._every_group(topic))[0]
         if topic:
             await queue_offsets(self._routed, topic, group)
         elif reason := await self._routed.inspect_refusal(group):
             names = (await topic_table(self._routed, group)).topicConfigTable
             if all(is_system_topic(name) or name.endswith("_REPLY_TOPIC") for name in names):
-                raise Denied(f"{group} refuses: {reason}")
+                raise Denied(f"{group} denied the request: {reason}")
 
     async def _schedules(self, topic: str) -> list[Schedule]:
         if topic:
@@ -146,91 +155,118 @@ class HistoryAdmin(AdminBase):
                 each.group, RequestCode.DELETE_SCHEDULE, {"topic": each.topic, "name": each.name}
             )
 
-    async def create_cut(self, name: str) -> Cut:
-        """Give a name to the present ends of all queues: in each replica group, to one place of its log."""
-        groups = await self._every_group()
-        if any(cut.name == name for cut in await self.cuts()):
-            raise BadRequest(f"there is a cut {name} already", advice="delete it, or choose another name")
-        ext = {"name": name, "token": str(self._instance.rng.getrandbits(53)), "groups": " ".join(groups)}
-        for group in groups:  # in one order, so that of two who choose the same name one gets all groups
-            await self._routed.request(group, RequestCode.CREATE_CUT, ext)
-        return await self._cut(name)
+    async def create_savepoint(self, name: str) -> Savepoint:
+        """Create a savepoint at the current end of all queues. Raises `BadRequest` if the name is in use.
 
-    async def cuts(self) -> Sequence[Cut]:
-        """All cuts, the oldest first."""
+        In each replica group, the savepoint is a single position in the log.
+        """
+        groups = await self._every_group()
+        if any(savepoint.name == name for savepoint in await self.savepoints()):
+            raise BadRequest(f"savepoint {name} already exists", advice="delete it, or choose another name")
+        ext = {"name": name, "token": str(self._instance.rng.getrandbits(53)), "groups": " ".join(groups)}
+        for group in groups:  # fixed order, so that one of two callers racing for a name gets all replica groups
+            await self._routed.request(group, RequestCode.CREATE_CUT, ext)
+        return await self._savepoint(name)
+
+    async def savepoints(self) -> Sequence[Savepoint]:
+        """Return all savepoints, oldest first."""
         rows: dict[tuple[str, int], dict[str, CutRow]] = {}
         for group in await self._running_groups():
-            for row in await cuts_at(self._routed, group):
+            for row in await savepoints_at(self._routed, group):
                 rows.setdefault((row.name, row.token), {})[group] = row
-        found: list[Cut] = []
+        found: list[Savepoint] = []
         for parts in rows.values():
             first = next(iter(parts.values()))
-            found.append(Cut(first.name, from_ms(first.atMs), list(parts), sorted(first.groups - parts.keys())))
-        return sorted(found, key=lambda cut: (cut.at, cut.name))
+            found.append(Savepoint(first.name, from_ms(first.atMs), list(parts), sorted(first.groups - parts.keys())))
+        return sorted(found, key=lambda savepoint: (savepoint.at, savepoint.name))
 
-    async def delete_cut(self, name: str) -> bool:
-        """Forget a cut; False when there is none of this name."""
-        groups = [group for cut in await self.cuts() if cut.name == name for group in cut.groups]
+    async def delete_savepoint(self, name: str) -> bool:
+        """Delete a savepoint. Returns False if it does not exist."""
+        groups = [
+            group for savepoint in await self.savepoints() if savepoint.name == name for group in savepoint.groups
+        ]
         for group in groups:
             await self._routed.request(group, RequestCode.DELETE_CUT, {"name": name})
-        await self._every_group()  # a group that is down may still have it
+        await self._every_group()  # a replica group that is down may still have it
         return bool(groups)
 
-    async def _cut(self, name: str) -> Cut:
-        found = [cut for cut in await self.cuts() if cut.name == name]
+    async def _savepoint(self, name: str) -> Savepoint:
+        found = [savepoint for savepoint in await self.savepoints() if savepoint.name == name]
         if not found:
-            raise BadRequest(f"there is no cut {name}", advice="check its name")
-        if missing := [group for cut in found for group in cut.missing]:
-            raise BadRequest(f"the cut {name} lacks {', '.join(missing)}", advice="start that group, or delete the cut")
+            raise BadRequest(f"savepoint {name} does not exist", advice="check the name")
+        if missing := [group for savepoint in found for group in savepoint.missing]:
+            raise BadRequest(
+                f"savepoint {name} is missing from {', '.join(missing)}",
+                advice="start that replica group, or delete the savepoint",
+            )
         return found[0]
 
-    async def cut_offsets(self, name: str, *topics: str) -> Mapping[Queue, int]:
-        """The first offset after a cut in each queue of these topics, or of all."""
-        await self._cut(name)
+    async def savepoint_offsets(self, name: str, *topics: str) -> Mapping[Queue, int]:
+        """Return the first offset after a savepoint in each queue of these topics, or of all topics."""
+        await self._savepoint(name)
         return await self._all_queues(await self._places(RequestCode.READ_CUT, {"name": name}), topics)
 
-    async def offsets_at(self, group: str, at: datetime, *topics: str) -> Mapping[Queue, int]:
-        """What a consumer group had committed at a time, in these topics or in all that it reads.
+    async def create_cut(self, name: str) -> Savepoint:
+        """An alias of `create_savepoint`."""
+        return await self.create_savepoint(name)
 
-        0 for a queue that it had not begun. Raises `BadRequest` when the log does not reach back far enough.
+    async def cuts(self) -> Sequence[Savepoint]:
+        """An alias of `savepoints`."""
+        return await self.savepoints()
+
+    async def delete_cut(self, name: str) -> bool:
+        """An alias of `delete_savepoint`."""
+        return await self.delete_savepoint(name)
+
+    async def cut_offsets(self, name: str, *topics: str) -> Mapping[Queue, int]:
+        """An alias of `savepoint_offsets`."""
+        return await self.savepoint_offsets(name, *topics)
+
+    async def offsets_at(self, group: str, at: datetime, *topics: str) -> Mapping[Queue, int]:
+        """Return the offsets that a consumer group had committed at a time, in these topics or in all that it reads.
+
+        The offset is 0 for a queue that the group had not started reading. Raises `BadRequest` if the log does not go
+        back far enough.
         """
         ext = {"consumerGroup": group, "timestamp": str(to_ms(at)), "topics": " ".join(topics)}
         parts = await self._places(RequestCode.QUERY_PAST_OFFSETS, ext)
         if not any(part.offsets for part in parts):
             where = f" in {', '.join(topics)}" if topics else ""
-            raise BadRequest(f"consumer group {group} had no offsets{where} at {at}", advice="check name and time")
+            raise BadRequest(
+                f"consumer group {group} had no offsets{where} at {at}", advice="check the name and the time"
+            )
         return await self._all_queues(parts, topics)
 
     async def _places(self, code: int, ext: dict[str, str]) -> list[Places]:
         return await in_parallel(await self._every_group(), lambda group: _places(self._routed, group, code, ext))
 
     async def _all_queues(self, parts: Sequence[Places], topics: Sequence[str]) -> dict[Queue, int]:
-        """An offset for every queue of these topics, or of all that are named: 0 where none is told."""
+        """Return an offset for every queue of `topics` (default: all topics in `parts`), 0 where none is reported."""
         known = {topic for part in parts for topic in part.topics}
         if unknown := sorted(set(topics) - known):
-            raise BadRequest(f"no offsets are known of {', '.join(unknown)}", advice="check the topic's name")
+            raise BadRequest(f"no offsets found for {', '.join(unknown)}", advice="check the topic name")
         routes = await in_parallel(sorted(topics or known), self._instance.routes.whole)
         offsets = dict.fromkeys(sorted(queue for route in routes for queue in route.read_queues), 0)
         for topic, group, number, offset in (row for part in parts for row in part.offsets):
             if (queue := Queue(topic, group, number)) in offsets:
-                offsets[queue] = max(offsets[queue], offset)  # each group that a logical queue was in tells of it
+                offsets[queue] = max(offsets[queue], offset)  # reported by every past owner of a logical queue
         return offsets
 
     async def replay(self, group: str, offsets: Mapping[Queue, int]) -> None:
-        """Have a new consumer group begin at what `cut_offsets` or `offsets_at` gave.
+        """Start a new consumer group at the offsets returned by `savepoint_offsets` or `offsets_at`.
 
-        Raises `BadRequest` and sets nothing when messages from there on are deleted, or the group stands elsewhere in
-        one of the queues. A call that was broken off may be repeated.
+        Raises `BadRequest` and changes nothing if messages from those offsets on have been deleted, or if the group
+        already has a different offset in one of the queues. An interrupted call is safe to retry.
         """
         api = BrokerApi(self._instance)
 
         async def check(queue: Queue) -> None:
             if (await api.stands(group, queue))[0] not in (None, offsets[queue]):
-                raise BadRequest(f"consumer group {group} reads {queue.topic} already", advice="name a new group")
+                raise BadRequest(f"consumer group {group} already reads {queue.topic}", advice="use a new group name")
             if (gone := await api.first_offset(queue) - offsets[queue]) > 0:
                 raise BadRequest(
-                    f"{gone} messages of {queue} that the replay needs are deleted",
-                    advice="choose other topics, or begin later",
+                    f"cannot replay {queue}: it no longer has the first {plural(gone, 'message')}",
+                    advice="choose other topics or a later starting point",
                 )
 
         check_group(group)
@@ -243,14 +279,14 @@ class HistoryAdmin(AdminBase):
 
 
 async def schedules_at(session: Session, group: str, topic: str = "") -> list[Schedule]:
-    """The schedules that one replica group keeps, for a topic or for all."""
+    """Return the schedules stored in one replica group, for one topic or for all."""
     response = await session.request(group, RequestCode.LIST_SCHEDULES, {"topic": topic})
     rows = decode_body(response.body, list[ScheduleRow])
     return [Schedule(row.topic, row.name, group, row.cron, row.zone, from_ms(row.dueMs)) for row in rows]
 
 
 async def get_schedule(session: Session, schedule: Schedule) -> StoredSchedule | None:
-    """None if it has been cancelled."""
+    """Return a schedule with its message, or None if it has been cancelled."""
     topic, name = schedule.topic, schedule.name
     response = await session.request(schedule.group, RequestCode.GET_SCHEDULE, {"topic": topic, "name": name})
     if "cron" not in (ext := response.ext):
@@ -264,21 +300,21 @@ async def put_schedule(session: Session, group: str, schedule: StoredSchedule) -
     await session.request(group, RequestCode.PUT_SCHEDULE, ext, schedule.body)
 
 
-async def cuts_at(session: Session, group: str) -> list[CutRow]:
+async def savepoints_at(session: Session, group: str) -> list[CutRow]:
     return decode_body((await session.request(group, RequestCode.LIST_CUTS)).body, list[CutRow])
 
 
-async def cut_places(session: Session, group: str, name: str) -> Places:
-    """The ends of one replica group's queues at a cut."""
+async def savepoint_places(session: Session, group: str, name: str) -> Places:
+    """Return the end offsets of one replica group's queues at a savepoint."""
     return await _places(session, group, RequestCode.READ_CUT, {"name": name})
 
 
-async def restore_cut(session: Session, group: str, cut: RestoredCut) -> None:
-    await session.request(group, RequestCode.RESTORE_CUT, body=cut.to_json())
+async def restore_savepoint(session: Session, group: str, savepoint: RestoredCut) -> None:
+    await session.request(group, RequestCode.RESTORE_CUT, body=savepoint.to_json())
 
 
 async def _places(session: Session, group: str, code: int, ext: Mapping[str, str]) -> Places:
-    """A broker searches its log in steps, and continues when the request is repeated."""
+    """Repeat a request until the broker, which searches its log incrementally, has the complete result."""
     while (places := Places.from_json((await session.request(group, code, ext)).body)).more:  # noqa: ASYNC110
         await anyio.sleep(SEARCH_PAUSE_S)
     return places

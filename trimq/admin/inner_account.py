@@ -1,4 +1,4 @@
-"""Finds brokers that other replica groups refuse: accounts are on, and they have none to sign their requests with."""
+"""Detection of brokers that have no credentials for other replica groups although authentication is enabled."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from trimq.wire.codes import RequestCode
 
 __all__ = ["REMEDY", "figures_at", "find_stranded", "lacks_account", "stranded_groups"]
 
-REMEDY = "put the same innerClientAuthenticationCredentials into the files of all brokers, and restart them one by one"
+REMEDY = "set the same innerClientAuthenticationCredentials on all brokers, then restart them one at a time"
 
 Figures = Mapping[str, str]
 
 
 async def figures_at(session: Session, address: str) -> Figures:
-    """A replica's figures; none if it does not respond."""
+    """Return a replica's statistics, which are empty if it does not respond."""
     try:
         return KVTable.from_json((await session.request(address, RequestCode.GET_BROKER_RUNTIME_INFO)).body).table
     except TrimqError:
@@ -25,12 +25,12 @@ async def figures_at(session: Session, address: str) -> Figures:
 
 
 def lacks_account(figures: Figures) -> bool:
-    """Whether a replica reports accounts, and no `innerClientAuthenticationCredentials`."""
+    """Return whether a replica has authentication enabled but no `innerClientAuthenticationCredentials`."""
     return figures.get("accountsOn") == "true" and figures.get("innerAccount") == "false"
 
 
 def stranded_groups(replicas: Iterable[tuple[str, Figures]]) -> list[str]:
-    """The replica groups that share logical topics with others and cannot reach them, given each replica's figures."""
+    """Return the replica groups that share logical topics with others but cannot authenticate to them."""
     logical = [(group, figures) for group, figures in replicas if int(figures.get("logicalTopics", 0))]
     if len({group for group, _ in logical}) < 2:
         return []
@@ -38,7 +38,7 @@ def stranded_groups(replicas: Iterable[tuple[str, Figures]]) -> list[str]:
 
 
 async def find_stranded(session: Session) -> list[str]:
-    """`stranded_groups` among the replicas that are registered and respond."""
+    """Return `stranded_groups` for the replicas that are registered and responding."""
     groups = (await session.cluster()).brokerAddrTable
     places = [(name, address) for name, group in groups.items() for address in group.brokerAddrs.values()]
     figures = await in_parallel(places, lambda place: figures_at(session, place[1]))

@@ -1,4 +1,4 @@
-"""Operators' queries about lite topics. Each asks the leader of every replica group that has the parent topic."""
+"""Admin queries for lite topics. Each is sent to the leader of every replica group that has the parent topic."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ B = TypeVar("B", bound=Body)
 
 
 async def broker_info(session: Session, cluster: str | None, broker: str | None) -> dict[str, BrokerLiteInfo]:
-    """The totals of each replica group."""
+    """Return the lite topic totals of each replica group."""
     return {
         name: BrokerLiteInfo.from_json((await session.request(address, RequestCode.GET_BROKER_LITE_INFO)).body)
         for name, address in (await leaders(session, cluster, broker)).items()
@@ -40,13 +40,13 @@ async def client_info(session: Session, parent: str, group: str, client_id: str)
 
 
 async def group_info(session: Session, parent: str, group: str, name: str, top: int) -> dict[str, LiteGroupInfo]:
-    """A consumer group's lag in one lite topic; with "" in all, and the `top` with the most."""
+    """Return a consumer group's lag in one lite topic or, if `name` is empty, its total and the `top` largest."""
     header = LiteGroupHeader(group=group, lite_topic=name, top_k=top)
     return await _query(session, parent, RequestCode.GET_LITE_GROUP_INFO, header.to_ext(), LiteGroupInfo)
 
 
 async def dispatch(session: Session, parent: str, group: str) -> dict[str, int]:
-    """Have a consumer group's lite topics checked for messages. Returns how many have one ready."""
+    """Trigger a check of a consumer group's lite topics. Returns how many have a message ready, by replica group."""
     return {
         name: int((await session.request(at, RequestCode.TRIGGER_LITE_DISPATCH, {"group": group})).ext.get("ready", 0))
         for name, at in (await _leaders(session, parent)).items()
@@ -64,6 +64,6 @@ async def _leaders(session: Session, parent: str) -> dict[str, str]:
     await session.require_all(topic=parent)
     route = await session.route(parent)
     if route is None:
-        raise NoRoute(f"there is no topic {parent}", advice="`trimq topic list` shows the topics")
+        raise NoRoute(f"topic {parent} does not exist", advice="see trimq topic list")
     names = {each.brokerName for each in route.queueDatas}
     return {name: at for name, at in (await session.leaders(topic=parent)).items() if name in names}

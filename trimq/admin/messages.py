@@ -1,7 +1,7 @@
-"""Messages: look them up by id, key or offset, page through a topic, track them, and list those that wait.
+"""Messages: lookup by id, key or offset, paging through a topic, tracking, and listing pending messages.
 
-An offset id names an address and a position in a log. The address may be gone, so every replica group is asked for that
-position, and the id of what it has there is compared. Unique ids and business keys are looked up in the key index of
+An offset id contains an address and a log position. The address may no longer exist, so every replica group is queried
+for that position and the id of the result is compared. Unique ids and business keys are looked up in the key index of
 each replica group that has the topic.
 """
 
@@ -61,36 +61,36 @@ LIMIT_MAX = 64
 PAGE_MAX = 10_000
 SCAN_MAX = 5_000
 SCAN_S = 3.0
-"""A page ends early after so many messages that did not match, or after this time."""
+"""A page ends early after `SCAN_MAX` non-matching messages or `SCAN_S` seconds."""
 READ_MAX = 256
 GAP_MAX = 4096
-"""Offsets to step over at once where compaction has left no messages."""
-UNTRACKABLE = "its progress cannot be read: the topic has logical queues"
+"""The maximum number of offsets to skip in one step where compaction has left a gap."""
+UNTRACKABLE = "progress is unavailable because the topic has logical queues"
 _STEPS = {"Pub": 0, "SubBefore": 1, "SubAfter": 2}
 
 
 class TrackKind(enum.Enum):
-    """What became of a message in one consumer group; the names are mqadmin's."""
+    """The state of a message in one consumer group. The names are mqadmin's."""
 
     CONSUMED = "CONSUMED"
-    """The group's offset has passed it. The detail says so if it may be waiting for a retry instead."""
+    """The group's offset is past the message. `Track.detail` notes if it may be waiting for a retry instead."""
     CONSUMED_BUT_FILTERED = "CONSUMED_BUT_FILTERED"
-    """Passed by: its tag is not among those subscribed."""
+    """The message was skipped because its tag does not match the subscription."""
     PULL = "PULL"
-    """Its members pull by hand: nobody but they can say."""
+    """The group's members are pull consumers, which track their own progress."""
     NOT_CONSUME_YET = "NOT_CONSUME_YET"
     NOT_ONLINE = "NOT_ONLINE"
-    """Nobody of the group is connected, and its offset has not passed the message."""
+    """No member is connected, and the group's offset is not past the message."""
     CONSUME_BROADCASTING = "CONSUME_BROADCASTING"
-    """Every member reads for itself and keeps its own offset."""
+    """Every member consumes independently and stores its own offset."""
     DEAD_LETTER = "DEAD_LETTER"
-    """The group gave up on it; the detail is the reason. mqadmin has no such name, and says CONSUMED."""
+    """The message was dead-lettered, and `Track.detail` is the reason. mqadmin reports this as CONSUMED."""
     UNKNOWN = "UNKNOWN"
 
 
 @dataclass(frozen=True, slots=True)
 class Track:
-    """One consumer group's part in a message's life."""
+    """The state of a message in one consumer group, with details."""
 
     group: str
     kind: TrackKind
@@ -99,19 +99,19 @@ class Track:
 
 @dataclass(frozen=True, slots=True)
 class MessagePage:
-    """One page of `Admin.browse`. A search may return fewer messages than its limit although more follow."""
+    """One page of `Admin.browse`. A search may return fewer messages than its limit even though more follow."""
 
     messages: Sequence[Received]
     cursor: str
-    """Pass it to the next call; empty after the last page."""
+    """The cursor to pass to the next call, or empty after the last page."""
     scanned: int
-    """Messages that were examined, whether or not they matched."""
+    """The number of messages examined, whether or not they matched."""
     ends: Mapping[Queue, int]
-    """The ends of the queues at the time of the call, for `newer_than`."""
+    """The end offsets of the queues at the time of the call, for use as `newer_than`."""
 
     @property
     def newest_cursor(self) -> str:
-        """The cursor of the newest page at the time of the call, which later messages do not shift."""
+        """The cursor of the newest page at the time of the call. Later messages do not shift it."""
         return _write_cursor(self.ends)
 
 
@@ -127,12 +127,12 @@ class PendingTransaction:
     checks: int
     checked_ms: int
     offset: int
-    """Of the half message, in its replica group's topic for those."""
+    """The offset in the replica group's half message topic."""
 
 
 @dataclass(frozen=True, slots=True)
 class Transactions:
-    """The number of undecided transactions, and the oldest of each replica group."""
+    """The number of open transactions, and the oldest ones of each replica group."""
 
     open: int
     oldest: Sequence[PendingTransaction]
@@ -140,7 +140,7 @@ class Transactions:
 
 @dataclass(frozen=True, slots=True)
 class IndexEntry:
-    """A message's position and size in the log, and whether a consumer group's filter takes it."""
+    """A message's position and size in the log, and whether it matches a consumer group's filter."""
 
     offset: int
     position: int
@@ -151,7 +151,7 @@ class IndexEntry:
 
 @dataclass(frozen=True, slots=True)
 class QueueIndex:
-    """A part of a queue's index. The queue holds the offsets from `first` to before `end`."""
+    """A slice of a queue's index. The queue holds the offsets from `first` up to, but not including, `end`."""
 
     first: int
     end: int
@@ -159,7 +159,7 @@ class QueueIndex:
 
 
 class MessageAdmin(AdminBase):
-    """The calls of `Admin` for messages."""
+    """The message methods of `Admin`."""
 
     async def browse(
         self,
@@ -172,9 +172,10 @@ class MessageAdmin(AdminBase):
         cursor: str = "",
         newer_than: Mapping[Queue, int] | None = None,
     ) -> MessagePage:
-        """A page of a topic or of one queue: the newest first or, with `since`, the oldest from that time on.
+        """Return a page of messages from a topic or one queue, without consuming them.
 
-        `contains` selects by body. For the next page, repeat the call with the page's `cursor`. Nothing is consumed.
+        Messages are ordered newest first or, with `since`, oldest first from that time. `contains` filters by a
+        substring of the body. To get the next page, repeat the call with the page's `cursor`.
         """
         if queue is None:
             with optional(topic):
@@ -191,19 +192,20 @@ class MessageAdmin(AdminBase):
         )
 
     async def message_at(self, queue: Queue, offset: int) -> Received:
-        """The message at an offset. Raises `NoRoute` if there is none."""
+        """Return the message at an offset. Raises `NoRoute` if there is none."""
         async with open_pull_consumer(self._instance, PullOptions()) as reader:
             first, end = await reader.bounds(await known_queue(reader, queue))
             found = (await reader.read(queue, offset, max=1, wait=0)).messages if first <= offset < end else ()
         if not found or found[0].offset != offset:
-            held = f"it holds offsets {first} to {end - 1}" if first < end else "it is empty"
-            raise NoRoute(f"{queue} has no message at {offset}", advice=held)
+            held = f"valid offsets are {first} to {end - 1}" if first < end else "the queue is empty"
+            raise NoRoute(f"{queue} has no message at offset {offset}", advice=held)
         return found[0]
 
     async def message(self, id: str, topic: str = "") -> Received | None:
-        """A message by its offset id, or with its topic by its unique id; None when it is not (or no longer) there.
+        """Return a message by its offset id or, given `topic`, its unique id. Returns None if it is not found.
 
-        An offset id works also when the broker whose address is in it is gone: its replica group has the message.
+        An offset id works even if the broker whose address it contains no longer exists, because the replica group
+        still has the message.
         """
         denied: Denied | None = None
         try:
@@ -216,7 +218,7 @@ class MessageAdmin(AdminBase):
         if found is None and denied is not None:
             raise denied
         if found is None:
-            await self._every_group(topic)  # it may be in a group that is down
+            await self._every_group(topic)  # the message may be in a replica group that is down
         return found
 
     async def find(
@@ -228,7 +230,7 @@ class MessageAdmin(AdminBase):
         until: datetime | None = None,
         limit: int = 32,
     ) -> Sequence[Received]:
-        """Messages with a business key (or this unique id), newest first, at most 64."""
+        """Return the messages with this business key or unique id, newest first. `limit` is at most 64."""
         return await self._by_key(topic, key, unique=False, since=since, until=until, limit=limit)
 
     async def _by_offset_id(self, message_id: str) -> Received | None:
@@ -242,7 +244,7 @@ class MessageAdmin(AdminBase):
             command = Command(code=RequestCode.VIEW_MESSAGE_BY_ID, ext=ViewMessageHeader(offset=position).to_ext())
             response = await self._instance.call(name, command)
             if response.code == ResponseCode.NO_PERMISSION:
-                denied = refusal(response, name)  # may be about another message at the same position: keep looking
+                denied = refusal(response, name)  # may concern another message at the same position, so continue
             elif response.code == ResponseCode.SUCCESS:
                 replicas = ViewMessageResponse.from_ext(response.ext).stored_at.split(";")
                 for message in _messages(response.body, name):
@@ -263,7 +265,9 @@ class MessageAdmin(AdminBase):
         limit: int = LIMIT_MAX,
     ) -> Sequence[Received]:
         if not key or not 0 < limit <= LIMIT_MAX:
-            raise BadRequest(f"key {key!r}, limit {limit}: a key is needed, and 1 to {LIMIT_MAX} messages")
+            raise BadRequest(
+                f"key must not be empty and limit must be between 1 and {LIMIT_MAX}, got key {key!r} and limit {limit}"
+            )
         header = QueryMessageHeader(
             topic=topic,
             key=key,
@@ -273,7 +277,7 @@ class MessageAdmin(AdminBase):
             unique_key=unique,
         )
         found: list[Received] = []
-        if not unique:  # one match is the whole result for a unique id
+        if not unique:  # for a unique id, one match is a complete result
             await self._instance.namesrv.require_all(topic)
         for group in (await self._instance.routes.whole(topic)).groups:
             ok = (ResponseCode.SUCCESS, ResponseCode.QUERY_NOT_FOUND)
@@ -284,7 +288,7 @@ class MessageAdmin(AdminBase):
         return sorted(exact, key=lambda message: message.stored_ms, reverse=True)[:limit]
 
     async def track(self, message: Received) -> Sequence[Track]:
-        """Who has consumed a message: one result per consumer group of its topic, as in `mqadmin queryMsgById`."""
+        """Return the state of a message in each consumer group of its topic, like `mqadmin queryMsgById`."""
         at = await self._instance.routes.find_owner(message.queue)
         return [
             await self._track_of(group, message) for group in await readers_of(self._routed, message.queue.topic, at)
@@ -297,7 +301,7 @@ class MessageAdmin(AdminBase):
             found = ()
         except TrimqError as error:
             track = await self._progress_of(group, message)
-            unchecked = f"or it is a dead letter: {error.message}"
+            unchecked = f"may be a dead letter instead: {error.message}"
             return Track(group, track.kind, unchecked) if track.kind is TrackKind.CONSUMED else track
         for letter in found:
             if letter.topic == message.topic:
@@ -316,7 +320,7 @@ class MessageAdmin(AdminBase):
         except TrimqError as error:
             return Track(group, TrackKind.UNKNOWN, error.message)
         if stats is None:
-            return Track(group, TrackKind.UNKNOWN, f"{at} does not know the consumer group")
+            return Track(group, TrackKind.UNKNOWN, f"the consumer group does not exist in {at}")
         if (passed := _passed(stats, message)) is None:
             return Track(group, TrackKind.UNKNOWN, UNTRACKABLE)
         if passed and consumers is not None and _filtered(consumers, message):
@@ -324,24 +328,26 @@ class MessageAdmin(AdminBase):
         if passed:
             retries = sum(each.lag for each in stats.offsetTable.values() if each.origin == message.queue.topic)
             return Track(
-                group, TrackKind.CONSUMED, f"or it failed, and waits for a retry ({retries} do)" if retries else ""
+                group, TrackKind.CONSUMED, f"may be waiting for a retry instead ({retries} pending)" if retries else ""
             )
         if consumers is None:
             return Track(group, TrackKind.NOT_ONLINE)
         return Track(group, TrackKind.NOT_CONSUME_YET)
 
     async def trace(self, id: str, trace_topic: str = TRACE_TOPIC) -> Sequence[Step]:
-        """What the traces say of a message (by its unique id or a business key), in order of time; at most 64 trace
-        messages are looked at. Clients write them where they were told to (`trimq.connect(trace=True)`)."""
+        """Return the trace of a message, by unique id or business key, in chronological order.
+
+        At most 64 trace messages are read. Clients write them only if tracing is enabled (`trimq.connect(trace=True)`).
+        """
         found = await self._by_key(trace_topic, id, unique=False)
         steps = [step for message in found for step in read_steps(message.body)]
         own = [step for step in steps if id == step.message_id or id in step.keys.split(" ")]
         return sorted(own, key=lambda step: (step.at_ms, _STEPS.get(step.what, 1)))
 
     async def consume_directly(self, group: str, client_id: str, message: Received) -> ConsumeDirectlyResult:
-        """Have one member of a consumer group process a message now, outside its queues and offsets.
+        """Make one member of a consumer group process a message now, regardless of its queues and offsets.
 
-        Raises `BrokerError` when that member is not connected (1) or does not answer in time (207).
+        Raises `BrokerError` if the member is not connected (code 1) or does not respond in time (code 207).
         """
         ext = {"consumerGroup": group, "clientId": client_id, "msgId": message.offset_id, "topic": message.queue.topic}
         command = Command(code=RequestCode.CONSUME_MESSAGE_DIRECTLY, ext=ext)
@@ -351,27 +357,30 @@ class MessageAdmin(AdminBase):
         return ConsumeDirectlyResult.from_json(response.body)
 
     async def timers(self, topic: str | None = None, *, limit: int = 1_000) -> Sequence[Timed]:
-        """Messages that wait for their time, of one topic or of all, by due time; at most about `limit` per group."""
+        """Return the pending delayed messages of one topic or of all, sorted by due time.
+
+        At most about `limit` are returned per replica group.
+        """
         found: list[Timed] = []
         for group in await self._every_group(topic or ""):
             found += await BrokerApi(self._instance).timers(group, topic or "", limit)
         return sorted(found, key=lambda each: each.due)
 
     async def cancel_timer(self, timed: Timed) -> bool:
-        """Cancel one of them; False when it does not wait any more."""
+        """Cancel a message returned by `timers`. Returns False if it is no longer pending."""
         return await BrokerApi(self._instance).recall(timed.group, timed.topic, timed.recall_handle, "")
 
     async def cancel_timers(self, topic: str, ids: Sequence[str]) -> Sequence[bool]:
-        """Cancel messages by their ids, many at a time; False for each that does not wait (any more)."""
+        """Cancel delayed messages by id, concurrently. The result is False for each one that is not pending."""
         groups = await self._running_groups()
         cancel = partial(BrokerApi(self._instance).recall_by_id, groups, topic)
         cancelled = await in_parallel(ids, cancel)
         if not all(cancelled):
-            await self._every_group(topic)  # the others may wait in a group that is down
+            await self._every_group(topic)  # the rest may be pending in a replica group that is down
         return cancelled
 
     async def transactions(self) -> Transactions:
-        """The undecided transactions. Apache's brokers do not list them."""
+        """Return the open transactions. Apache RocketMQ brokers do not list them."""
         lists = await self.session.read_each(partial(transactions_at, self.session))
         oldest = [
             PendingTransaction(
@@ -383,7 +392,7 @@ class MessageAdmin(AdminBase):
         return Transactions(sum(each.open for each in lists.values()), sorted(oldest, key=lambda it: it.begun_ms))
 
     async def queue_index(self, queue: Queue, offset: int, count: int = 10, *, group: str = "") -> QueueIndex:
-        """The index entries of a queue from an offset on. `group` is the consumer group for `IndexEntry.taken`."""
+        """Return a queue's index entries from `offset` on. `group` is the consumer group for `IndexEntry.taken`."""
         ext = {"topic": queue.topic, "queueId": str(queue.id), "index": str(offset), "count": str(count)}
         ext |= {"consumerGroup": group} if group else {}
         (leader,) = (await leaders(self.session, None, queue.group)).items()
@@ -405,15 +414,15 @@ async def transactions_at(session: Session, address: str) -> TransactionList:
 
 
 async def known_queue(reader: PullConsumer, queue: Queue) -> Queue:
-    """Raises `NoRoute` if its topic has no such queue."""
+    """Return `queue`, or raise `NoRoute` if its topic has no such queue."""
     if queue not in await reader.queues(queue.topic):
-        raise NoRoute(f"there is no queue {queue}", advice=f"trimq topic show {queue.topic} shows all")
+        raise NoRoute(f"queue {queue} does not exist", advice=f"see trimq topic show {queue.topic}")
     return queue
 
 
 @dataclass(slots=True)
 class _Scan:
-    """Reads the offsets from `first` to before `end` of one queue in either direction."""
+    """A forward or backward scan over the offsets `range(first, end)` of one queue."""
 
     queue: Queue
     first: int
@@ -423,7 +432,7 @@ class _Scan:
     buffer: deque[Received] = field(default_factory=deque)
 
     async def fill(self, reader: PullConsumer, deadline: float) -> None:
-        """Read until a message is buffered, the range is exhausted or the time is up; at least once."""
+        """Read until a message is buffered, the range is exhausted or the deadline passes. Reads at least once."""
         while not self.buffer and self.first < self.end:
             at = start = self.first if self.forward else max(self.first, self.end - self.step)
             stop = min(self.end, start + self.step)
@@ -440,12 +449,12 @@ class _Scan:
 
     @property
     def stalled(self) -> bool:
-        """Its next message is unknown, so no other queue's message may be taken either."""
+        """Whether the next message is unknown, in which case the merge cannot take one from another queue either."""
         return not self.buffer and self.first < self.end
 
     @property
     def position(self) -> int:
-        """Where the next page starts."""
+        """The offset at which the next page starts."""
         if self.buffer:
             return self.buffer[0].offset + (not self.forward)
         return self.first if self.forward else self.end
@@ -462,9 +471,9 @@ async def read_page(
     since: datetime | None = None,
     newer_than: Mapping[Queue, int] | None = None,
 ) -> MessagePage:
-    """Merge a topic's queues by store time. The cursor lists the position in each queue that has more."""
+    """Merge a topic's queues by store time. The cursor lists the position in each queue that has more messages."""
     if not 0 < limit <= PAGE_MAX:
-        raise BadRequest(f"limit={limit}: 1 to {PAGE_MAX} are possible")
+        raise BadRequest(f"limit must be between 1 and {PAGE_MAX}, got {limit}")
     positions, forward = _read_cursor(topic, cursor), since is not None
     deadline = anyio.current_time() + SCAN_S
     ends: dict[Queue, int] = {}
@@ -510,7 +519,7 @@ def _read_cursor(topic: str, cursor: str) -> dict[Queue, int]:
     positions = {}
     for part in cursor.split(",") if cursor else ():
         if not (found := re.fullmatch(r"(.+):([0-9]{1,5})@([0-9]{1,18})", part)):
-            raise BadRequest(f"{cursor[:80]!r} is not the cursor of a page")
+            raise BadRequest(f"invalid page cursor {cursor[:80]!r}")
         positions[Queue(topic, found[1], int(found[2]))] = int(found[3])
     return positions
 
@@ -531,12 +540,12 @@ def _passed(stats: ConsumeStats, message: Received) -> bool | None:
         if (mq.topic, mq.brokerName, mq.queueId) == (queue.topic, queue.group, queue.id):
             return offsets.consumerOffset > message.offset
         if mq.brokerName == LOGICAL_GROUP != queue.group:
-            return None  # found by id or key, it has the numbers of its physical queue
+            return None  # a message found by id or key has the id and offset of its physical queue
     return False
 
 
 def _filtered(consumers: ConsumerConnection, message: Received) -> bool:
-    """Is the message one that the group's subscription leaves out? (Conditions are the broker's business.)"""
+    """Return whether the group's tag filter excludes the message. SQL filters are evaluated only by the broker."""
     subscription = consumers.subscriptionTable.get(message.queue.topic)
     if subscription is None or subscription.expressionType not in ("", "TAG"):
         return False

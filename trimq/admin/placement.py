@@ -1,7 +1,7 @@
-"""Places logical queues on replica groups, and drains and removes replica groups.
+"""Placement of logical queues, and draining and removal of replica groups.
 
-These operations keep no state. Each reads what the groups have and requests what is missing, and the brokers finish
-every move that has started, so an interrupted operation can simply be run again.
+These operations are stateless. Each reads the current state of the replica groups and requests what is missing, and the
+brokers finish every move that has started, so an interrupted operation can simply be run again.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import anyio
 
 from trimq.admin.catalog import copy_catalog, summary
 from trimq.admin.inner_account import REMEDY, figures_at, lacks_account
+from trimq.admin.plural import plural
 from trimq.admin.session import Session, leader_of
 from trimq.admin.topics import queue_offsets
 from trimq.errors import BadRequest, BrokerError, Disconnected, NoRoute, group_is_down
@@ -32,14 +33,14 @@ log = library_log(__name__)
 
 
 _READ, _WRITE = 4, 2
-AGAIN_S = 0.25
-GONE_S = 30.0
+POLL_S = 0.25
+UNREGISTER_S = 30.0
 QUIET_S = 35.0
-"""Producers of plain topics go by routes that are up to 30 s old."""
+"""Producers of plain topics cache routes for up to 30 s."""
 
 
 def even_shares(owners: Mapping[int, str], total: int, groups: Sequence[str]) -> dict[int, str]:
-    """A group for each of `total` queues: shares that differ by one at most, reached with the fewest moves."""
+    """Assign `total` queues to replica groups with the fewest moves, so that shares differ by at most one."""
     has = Counter(owners.values())
     fullest = sorted(set(groups), key=lambda group: (-has[group], group))
     capacity = Counter({group: len(range(at, total, len(fullest))) for at, group in enumerate(fullest)})
@@ -53,13 +54,16 @@ def even_shares(owners: Mapping[int, str], total: int, groups: Sequence[str]) ->
 
 
 async def _leaders(session: Session) -> dict[str, str]:
-    """An address of every group. Where nobody leads at the moment, another replica waits for the leader."""
+    """Return an address for every replica group: the leader's, or else that of a replica, which waits for a leader."""
     groups = sorted((await session.cluster()).brokerAddrTable.items())
     return {name: leader_of(each) or min(each.brokerAddrs.values()) for name, each in groups}
 
 
 async def not_drained(session: Session, groups: Sequence[str]) -> list[str]:
-    """Every group has a topic of its own name. That is read only where the group is to take no messages."""
+    """Return the replica groups that are not drained.
+
+    Every replica group has a topic of its own name, which is read-only if the group is drained.
+    """
     routes = {group: await session.route(group) for group in sorted(groups)}
     return [
         group
@@ -69,7 +73,7 @@ async def not_drained(session: Session, groups: Sequence[str]) -> list[str]:
 
 
 def reopened_topics(table: TopicConfigTable, cluster: str, group: str) -> list[str]:
-    """The plain topics that producers may send to in a replica group, if that is drained."""
+    """Return the plain topics that are still writable in a drained replica group, or none if it is not drained."""
     own, logical = table.topicConfigTable.get(group), table.topicQueueMappingInfoMap or ()
     if own is None or own.perm & (_READ | _WRITE) != _READ:
         return []
@@ -82,19 +86,22 @@ def reopened_topics(table: TopicConfigTable, cluster: str, group: str) -> list[s
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Where the logical queues of a topic are, as the groups themselves say it."""
+    """The locations of a topic's logical queues, as reported by the replica groups."""
 
     session: Session
     topic: str
     leaders: Mapping[str, str]
     configs: Mapping[str, TopicConfig]
-    """Of the groups that have the topic."""
+    """The topic's configuration in each replica group that has it."""
     chains: Mapping[int, Sequence[MappingItem]]
     epoch: int
 
     @classmethod
     async def of(cls, session: Session, topic: str) -> Placement:
-        """Raises unless every queue has exactly one home. A topic that does not exist has no queues."""
+        """Read a topic's placement, which has no queues if the topic does not exist.
+
+        Raises `NoRoute` unless every queue has exactly one owner.
+        """
         check_topic(topic)
         leaders = await _leaders(session)
         configs: dict[str, TopicConfig] = {}
@@ -108,15 +115,16 @@ class Placement:
                 config = configs[group] = TopicConfig.from_json(response.body)
                 if not isinstance(config.mappingDetail, MappingDetail):
                     raise BadRequest(
-                        f"{topic} has plain queues in {group}", advice="choose another name, or delete it there"
+                        f"topic {topic} has plain queues in {group}",
+                        advice="choose another name, or delete the topic there",
                     )
                 details.append(config.mappingDetail)
         claims = Counter(queue for detail in details for queue in detail.hostedQueues)
         total = max((detail.totalQueues for detail in details), default=0)
         if unclear := [str(queue) for queue in range(total) if claims[queue] != 1]:
             raise NoRoute(
-                f"queues {', '.join(unclear)} of {topic} are being moved, or their replica group is down",
-                advice="a move ends by itself while both groups run: try again",
+                f"cannot locate queue {', '.join(unclear)} of {topic}: a move is in progress, or the owner is down",
+                advice="try again; a move completes automatically while both replica groups are up",
             )
         chains = {queue: chain for detail in details for queue, chain in detail.hostedQueues.items()}
         epoch = max((detail.epoch for detail in details), default=0)
@@ -127,16 +135,16 @@ class Placement:
         return {queue: chain[-1].bname for queue, chain in self.chains.items()}
 
     def check(self, groups: Sequence[str]) -> None:
-        """Raises `NoRoute` unless these are groups that run."""
+        """Raise `NoRoute` unless all of these replica groups are running."""
         if not groups or not self.leaders.keys() >= set(groups):
             unknown = ", ".join(sorted(set(groups) - self.leaders.keys())) or "for the queues"
-            raise NoRoute(f"there is no replica group {unknown}", advice=f"known: {', '.join(self.leaders) or 'none'}")
+            raise NoRoute(f"found no replica group {unknown}", advice=f"available: {', '.join(self.leaders) or 'none'}")
 
     async def change(self, wanted: Mapping[int, str]) -> None:
-        """Give every queue this home; those beyond the present ones are created."""
+        """Move each queue to the given owner, creating the queues that do not exist yet."""
         owners = self.owners
         new = range(len(owners), len(wanted))
-        # One entry of one group makes all new queues: either they exist or they do not.
+        # A single log entry in one replica group creates all new queues, so creation is atomic.
         first = owners.get(0) or wanted[0]
         owners |= dict.fromkeys(new, first)
         moves = sorted({(owners[queue], to) for queue, to in wanted.items() if owners[queue] != to})
@@ -151,17 +159,21 @@ class Placement:
             await self.session.request(self.leaders[old], RequestCode.MOVE_QUEUES, {"topic": self.topic}, body)
 
     async def _check_logins(self, groups: set[str]) -> None:
-        """Raises `BadRequest` if one of these replica groups would be refused by the others."""
+        """Raise `BadRequest` if one of these replica groups cannot authenticate to the others."""
         for group in sorted(groups) if self.session.logged_in else ():
             if lacks_account(await figures_at(self.session, self.leaders[group])):
                 raise BadRequest(
-                    f"{self.topic} was not changed: accounts are on, and {group} has none to move queues with",
+                    f"{self.topic} was not changed: authentication is enabled, and {group} has no credentials for "
+                    "moving queues",
                     advice=REMEDY,
                 )
 
     async def _reserve_name(self, others: set[str], owner: str, total: int) -> None:
-        """Tell the rest of the cluster too. While a topic's own groups are away, a send would create it there as a
-        plain one, whose messages no consumer finds."""
+        """Reserve the topic's name in the other replica groups of the cluster.
+
+        Otherwise, while the topic's own replica groups are down, a send would auto-create it elsewhere as a plain
+        topic, whose messages no consumer would find.
+        """
         known = (await self.session.cluster()).brokerAddrTable if others else {}
         for group in sorted(others & known.keys()):
             if owner not in known or known[group].cluster == known[owner].cluster:
@@ -169,7 +181,8 @@ class Placement:
                     await self._notify(group, total, range(0))
                 except (BrokerError, Disconnected) as error:
                     log.warning(
-                        "a group may create this topic as a plain one: set autoCreateTopicEnable=false there",
+                        "a replica group may auto-create this topic as a plain topic: set "
+                        "autoCreateTopicEnable=false there",
                         extra={"group": group, "topic": self.topic, "error": str(error)},
                     )
 
@@ -184,26 +197,26 @@ class Placement:
         await self.session.request(
             self.leaders[group], RequestCode.UPDATE_AND_CREATE_STATIC_TOPIC, header, detail.to_json()
         )
-        if like.attributes and group not in self.configs:  # limits of its retention, for example
+        if like.attributes and group not in self.configs:  # such as retention limits
             await self.session.request(self.leaders[group], RequestCode.UPDATE_AND_CREATE_TOPIC, header)
 
 
 @dataclass(frozen=True, slots=True)
 class Drain:
-    """Empties one replica group."""
+    """The draining of one replica group."""
 
     session: Session
     group: str
     others: Sequence[str]
     logical: Sequence[str]
     plain: Sequence[TopicConfig]
-    """The topics that producers send to, the template of new ones, and the one of the group's name."""
+    """The plain topics that producers send to, the template for new topics, and the topic named after the group."""
 
     @classmethod
     async def of(cls, session: Session, group: str, to: Sequence[str] = ()) -> Drain:
         known = (await session.cluster()).brokerAddrTable
         if unknown := sorted({group, *to} - known.keys()):
-            raise NoRoute(f"there is no replica group {', '.join(unknown)}", advice=f"known: {', '.join(known)}")
+            raise NoRoute(f"replica group {', '.join(unknown)} does not exist", advice=f"available: {', '.join(known)}")
         cluster = known[group].cluster
         others = [
             name
@@ -211,7 +224,7 @@ class Drain:
             if name != group and known[name].cluster == cluster
         ]
         if not others:
-            raise BadRequest(f"no other group of {cluster} could take the work of {group}", advice="add one first")
+            raise BadRequest(f"no other replica group in {cluster} can take over from {group}", advice="add one first")
         response = await session.request((await _leaders(session))[group], RequestCode.GET_ALL_TOPIC_CONFIG)
         table = TopicConfigTable.from_json(response.body)
         logical = sorted(table.topicQueueMappingInfoMap or ())
@@ -224,9 +237,10 @@ class Drain:
         return cls(session, group, others, logical, plain)
 
     async def close(self, *, preview: bool, handed_over: Callable[[list[str]], None] = lambda _: None) -> list[str]:
-        """Have new messages go to the other groups; returns what that takes, in sentences.
+        """Redirect new messages to the other replica groups, and return a description of each step.
 
-        They also get the catalog. A preview cannot tell what they lack of it, so that is reported to `handed_over`.
+        The other replica groups also receive the catalog. A preview cannot determine which entries they are missing, so
+        those steps are reported separately, to `handed_over`.
         """
         steps: list[str] = []
         for name in self.logical:
@@ -240,7 +254,7 @@ class Drain:
         leaders = await _leaders(self.session)
         for config in [config for config in self.plain if config.perm & _WRITE]:
             if config.attributes.get(CLEANUP_POLICY) == COMPACTION:
-                continue  # its keys cannot go elsewhere, and `left` says so
+                continue  # its keys cannot move, which `left` reports
             name, perms = config.topicName, {self.group: config.perm & ~_WRITE}
             route = await self.session.route(name)
             having = {each.brokerName: each.perm for each in route.queueDatas} if route else {}
@@ -250,12 +264,12 @@ class Drain:
                 heir = next((other for other in self.others if other not in having), None)
                 if heir is None:
                     raise BadRequest(
-                        f"no other group takes messages of {name}",
+                        f"topic {name} is not writable in any other replica group",
                         advice="make it writable in one with trimq topic update",
                     )
                 perms = {heir: config.perm, **perms}
-                steps.append(f"{name}: is created in {heir}")
-            steps.append(f"{name}: becomes read only in {self.group}")
+                steps.append(f"{name}: created in {heir}")
+            steps.append(f"{name}: becomes read-only in {self.group}")
             for group, perm in () if preview else perms.items():
                 header = CreateTopicHeader.like(config, config.readQueueNums, config.writeQueueNums, perm).to_ext()
                 await self.session.request(
@@ -266,24 +280,29 @@ class Drain:
         return steps
 
     async def hand_over(self) -> list[str]:
-        """Give the other groups what they lack of this one's catalog; returns what that took, in sentences."""
+        """Copy this group's catalog entries to the replica groups that lack them, and describe each step."""
         known = (await self.session.cluster()).brokerAddrTable
         if down := sorted({self.group, *self.others} - known.keys()):
             raise group_is_down(*down)
-        leaders = {  # any other replica group may know of a deletion
+        leaders = {  # any other replica group may have recorded a deletion
             name: leader_of(each) or min(each.brokerAddrs.values())
             for name, each in sorted(known.items())
             if name in (self.group, *self.others) or (leader_of(each) and each.cluster == known[self.group].cluster)
         }
         added = await copy_catalog(self.session, leaders, self.others, source=self.group)
         return [
-            f"{name}: its version takes no catalog" if entries is None else f"{name}: gets {summary(entries)}"
+            f"{name}: its version does not support the catalog"
+            if entries is None
+            else f"{name}: receives {summary(entries)}"
             for name, entries in added.items()
             if entries != []
         ]
 
     async def left(self, *, release: bool = False) -> list[str]:
-        """What would be lost with the group. `release`: logical queues let go of what was read of them there."""
+        """Describe what would be lost if the replica group were removed now.
+
+        With `release`, logical queues drop their mapping items in this group that have been fully consumed.
+        """
         left: list[str] = []
         for name in self.logical:
             placement = await Placement.of(self.session, name)
@@ -293,14 +312,15 @@ class Drain:
                 declared = (await self.session.request(placement.leaders[owner], RequestCode.RELEASE_ITEMS, ext)).ext
                 if int(declared["unread"]):
                     left.append(
-                        f"{name}: {declared['unread']} messages of queues now in {owner} not read by {declared['by']}"
+                        f"{name}: {plural(int(declared['unread']), 'message')} of queues now in {owner} not "
+                        f"consumed by {declared['by']}"
                     )
-        # Last, since a message that fails at its consumer is retried from the group that has it.
+        # Checked last, because a failed message is retried from the replica group that stores it.
         response = await self.session.request(await self._address(), RequestCode.LIST_LEFTOVERS)
         return left + decode_body(response.body, list[str])
 
     async def finish(self, wait_s: float, notify: Callable[[list[str]], None] = lambda _: None) -> list[str]:
-        """Wait until nothing is left, then release the group. Returns what is left after `wait_s`."""
+        """Wait until the replica group is drained, then release it. Returns what remains after `wait_s` seconds."""
         deadline = anyio.current_time() + wait_s
         ends: list[object] = []
         quiet_at = 0.0
@@ -313,28 +333,33 @@ class Drain:
                     ends, quiet_at = now, anyio.current_time() + QUIET_S
                 left = await self.left()
                 if anyio.current_time() < quiet_at:
-                    left.append(f"producers may have old routes: plain topics must get no message for {QUIET_S:g} s")
+                    left.append(
+                        f"producers may have stale routes: waiting until plain topics have been idle for {QUIET_S:g} s"
+                    )
                 if not left:
-                    await self.hand_over()  # consumers may have subscribed meanwhile
+                    await self.hand_over()  # consumers may have subscribed in the meantime
                 left = left or await self.left(release=True)
-            except (BrokerError, Disconnected, NoRoute) as error:  # an election must not end a long wait
+            except (BrokerError, Disconnected, NoRoute) as error:  # an election must not abort a long wait
                 if isinstance(error, BrokerError) and error.code == ResponseCode.NO_PERMISSION:
                     raise
                 left = [str(error)]
             if not left or anyio.current_time() >= deadline:
                 return left
             notify(left)
-            await anyio.sleep(AGAIN_S)
+            await anyio.sleep(POLL_S)
 
     async def _address(self) -> str:
         address = (await _leaders(self.session)).get(self.group)
         if address is None:
-            raise NoRoute(f"{self.group} has gone before it was drained", advice="start it again")
+            raise NoRoute(f"{self.group} went down before it was drained", advice="restart it")
         return address
 
 
 async def remove_group(session: Session, group: str, *, force: bool = False, preview: bool = False) -> list[str]:
-    """Close the replicas of a drained group, and wait until the routes are without it. Says what stays of each."""
+    """Close the replicas of a drained replica group and wait until it disappears from the routes.
+
+    Returns a line per replica with the location of its remaining files.
+    """
     info = await session.cluster()
     known = info.brokerAddrTable
     if group in info.missing:
@@ -342,16 +367,16 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
             raise group_is_down(group)
         if not preview:
             await _forget(session, group)
-        return [f"{group} is down: the name servers stop reporting it, and its files stay where they are"]
+        return [f"{group} is down: the name servers stop reporting it, and its files are left in place"]
     if group not in known:
-        raise NoRoute(f"there is no replica group {group}", advice=f"known: {', '.join(known)}")
+        raise NoRoute(f"replica group {group} does not exist", advice=f"available: {', '.join(known)}")
     addresses = [address for _, address in sorted(known[group].brokerAddrs.items(), reverse=True)]  # the leader last
     stays = []
     for address in addresses:
         header = RemoveGroupHeader(group=group, preview=True)
         declared = (await session.request(address, RequestCode.REMOVE_GROUP, header.to_ext())).ext
-        advice = "" if declared["forgotten"] == "true" else "; leave its -c file out at the next start"
-        stays.append(f"{address}: its files stay in {declared['store']}{advice}")
+        advice = "" if declared["forgotten"] == "true" else "; omit its -c file at the next start"
+        stays.append(f"{address}: files remain in {declared['store']}{advice}")
     if not force:
         work = await Drain.of(session, group)
         left = await work.close(preview=True) or await work.left()
@@ -361,16 +386,16 @@ async def remove_group(session: Session, group: str, *, force: bool = False, pre
         return stays
     for address in addresses:
         await session.request(address, RequestCode.REMOVE_GROUP, RemoveGroupHeader(group=group).to_ext())
-    with anyio.move_on_after(GONE_S):
-        while group in (await session.cluster()).brokerAddrTable:  # noqa: ASYNC110  (another process)
-            await anyio.sleep(AGAIN_S)
+    with anyio.move_on_after(UNREGISTER_S):
+        while group in (await session.cluster()).brokerAddrTable:  # noqa: ASYNC110  (polls another process)
+            await anyio.sleep(POLL_S)
         if group in (await session.cluster()).missing:
             await _forget(session, group)
         return stays
-    raise BadRequest(f"{group} is still in the routes", advice="a replica may have come back: repeat with --force")
+    raise BadRequest(f"{group} is still registered", advice="a replica may have restarted; retry with --force")
 
 
 async def _forget(session: Session, group: str) -> None:
-    ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)  # such name servers never remembered it
+    ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)  # such name servers keep no record of it
     for address in session.namesrvs:
         await session.request(address, RequestCode.FORGET_GROUP, {"brokerName": group}, ok=ok)

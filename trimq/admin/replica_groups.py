@@ -12,6 +12,7 @@ from msgspec import structs
 
 from trimq.admin.base import AdminBase
 from trimq.admin.placement import remove_group
+from trimq.admin.plural import plural
 from trimq.admin.session import (
     Changes,
     Outcome,
@@ -73,12 +74,12 @@ _CLEANUPS = {
 
 @dataclass(frozen=True, slots=True)
 class ClusterGroup:
-    """One replica group as the name server knows it."""
+    """A replica group as registered with the name server."""
 
     name: str
     cluster: str
     addresses: Mapping[int, str]
-    """Broker id to `ip:port`; id 0 leads."""
+    """Broker id → `ip:port`. Id 0 is the leader."""
 
     @property
     def leader(self) -> str | None:
@@ -91,32 +92,35 @@ class Cluster:
 
     groups: Sequence[ClusterGroup]
     missing: Sequence[ClusterGroup] = ()
-    """Groups whose replicas have all left the name server, each with its last address."""
+    """Replica groups that no longer have a registered replica, each with its last address."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupReport:
-    """One group, as its replicas tell it."""
+    """The status of a replica group, as reported by its replicas."""
 
     name: str
     cluster: str
     addresses: tuple[str, ...]
-    """Client addresses that the name server knows, the leader's first."""
+    """The client addresses of the replicas, leader first."""
     strategy: str = ""
     leader: str | None = None
     replicas: Mapping[str, ReplicaStatus] | None = None
-    """By node id; each replica that answers describes itself. None: nobody answers, or it is not ours."""
+    """The status by node id, self-reported by each replica that responds.
+
+    None if no replica responds, or if the brokers are not trimq's.
+    """
     errors: Mapping[str, TrimqError] = field(default_factory=dict)
-    """By address: why a replica's status could not be read."""
+    """The error for each address whose status could not be read."""
 
     @property
     def foreign(self) -> bool:
-        """True for Apache's brokers, which have no status request."""
+        """Whether these are Apache RocketMQ brokers, which do not support the status request."""
         return self.replicas is None and any(map(is_unsupported, self.errors.values()))
 
     @property
     def refusals(self) -> dict[str, str]:
-        """By address: the reason given by replicas that run but refused to report their status."""
+        """The reason given by each running replica that refused to report its status, by address."""
         return {
             address: error.remark if isinstance(error, BrokerError) else error.message
             for address, error in self.errors.items()
@@ -126,16 +130,16 @@ class GroupReport:
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """One broker process, with its replica of each group that it hosts. The mappings are by replica group."""
+    """A broker process and the replicas that it hosts. The mappings are keyed by replica group."""
 
     name: str
-    """Its node id; the address of a replica that does not report one."""
+    """The node id, or the address if the replica does not report an id."""
     host: str
     replicas: Mapping[str, ReplicaStatus]
     stats: Mapping[str, Mapping[str, str]]
-    """As from `Admin.replica_stats`."""
+    """The results of `Admin.replica_stats`."""
     errors: Mapping[str, TrimqError]
-    """Why a replica's statistics are missing."""
+    """The error for each replica whose statistics are missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +152,7 @@ class Membership:
 
 @dataclass(frozen=True, slots=True)
 class Follower:
-    """A replica as its leader sees it. `has` and `behind` are bytes of the log."""
+    """A follower's progress as tracked by its leader. `has` and `behind` are in bytes of the log."""
 
     replica: str
     has: int
@@ -158,7 +162,7 @@ class Follower:
 
 @dataclass(frozen=True, slots=True)
 class Replication:
-    """The end of a replica's log, in bytes, and its followers if it leads."""
+    """The end of a replica's log in bytes and, if it is the leader, the progress of its followers."""
 
     leads: bool
     end: int
@@ -166,10 +170,10 @@ class Replication:
 
 
 class BrokerAdmin(AdminBase):
-    """The calls of `Admin` for replica groups, their replicas and the name servers."""
+    """The methods of `Admin` for replica groups, replicas and name servers."""
 
     async def cluster(self) -> Cluster:
-        """All replica groups and their addresses, as the name server has them now."""
+        """Return all replica groups and their addresses, as currently registered with the name server."""
         info = await self._routed.cluster()
 
         def listed(table: Mapping[str, BrokerData]) -> list[ClusterGroup]:
@@ -181,11 +185,11 @@ class BrokerAdmin(AdminBase):
         return Cluster(listed(info.brokerAddrTable), listed(info.missing))
 
     async def replica_groups(self, name: str | None = None) -> list[GroupReport]:
-        """The status of all replica groups or of one, as each replica reports it; unreachable ones are in `errors`."""
+        """Return the status of all replica groups, or of one. Unreachable replicas are listed in `errors`."""
         return await in_parallel(await registered_groups(self.session, name), partial(statuses, self.session))
 
     async def nodes(self) -> list[Node]:
-        """The same by broker process, with the statistics of each replica."""
+        """Return the status and statistics of all replicas, grouped by broker process."""
         hosted: dict[tuple[str, str], dict[str, ReplicaStatus]] = {}
         errors: dict[str, TrimqError] = {}
         for report in await self.replica_groups():
@@ -200,7 +204,7 @@ class BrokerAdmin(AdminBase):
             for group, replica in hosted[key].items():
                 try:
                     if not replica.addr:
-                        raise NoRoute(f"the address of {key[0]} is not known")
+                        raise NoRoute(f"the address of {key[0]} is unknown")
                     if isinstance(error := errors.get(replica.addr), Disconnected):
                         raise error
                     stats[group] = await self.replica_stats(replica.addr)
@@ -211,42 +215,42 @@ class BrokerAdmin(AdminBase):
         return await in_parallel(sorted(hosted), describe)
 
     async def replicas(self, *, cluster: str | None = None, broker: str | None = None) -> list[ReplicaAddress]:
-        """The addresses of all registered replicas."""
+        """Return the addresses of all registered replicas."""
         return await replicas(self.session, cluster, broker)
 
     async def replica_status(self, address: str) -> tuple[GroupStatus, ReplicaStatus]:
-        """One replica's view of its group, and its own role and log."""
+        """Return a replica's view of its group, and its own role and log state."""
         return await own_status(self.session, address)
 
     async def replica_stats(self, address: str) -> Mapping[str, str]:
-        """One replica's rates, disk use and version, under the names of mqadmin's `brokerStatus`."""
+        """Return a replica's rates, disk usage and version, under the keys of mqadmin's `brokerStatus`."""
         return await stats_at(self.session, address)
 
     async def replica_config(self, address: str) -> Mapping[str, str]:
-        """The configuration in force at one replica."""
+        """Return a replica's effective configuration."""
         return read_config((await self.session.request(address, RequestCode.GET_BROKER_CONFIG)).body)
 
     async def replica_terms(self, address: str) -> Mapping[int, range]:
-        """Term → the bytes of one replica's log that were written in it."""
+        """Return the byte range of a replica's log that was written in each term."""
         response = await self.session.request(address, RequestCode.GET_BROKER_EPOCH_CACHE)
         return {
             it.epoch: range(it.startOffset, it.endOffset) for it in EpochEntryCache.from_json(response.body).epochList
         }
 
     async def replication(self, address: str) -> Replication:
-        """How far the followers of the replica at this address are."""
+        """Return the replication progress of the followers of the replica at this address."""
         return await replication(self.session, address)
 
     async def namesrv_config(self) -> Mapping[str, str]:
-        """The configuration of the first name server that responds."""
+        """Return the configuration of the first name server that responds."""
         return read_config((await self.session.request_namesrv(RequestCode.GET_NAMESRV_CONFIG)).body)
 
     async def set_broker_config(
         self, key: str, value: str, *, cluster: str | None = None, broker: str | None = None
     ) -> list[Outcome]:
-        """Change a key of running replica groups. An empty value restores that of the configuration file."""
+        """Change a setting of running replica groups. An empty value restores the value in the configuration file."""
         if not key or any(char in "=:\\" or char.isspace() for char in key):
-            raise BadRequest(f"{key!r} is not a configuration key")
+            raise BadRequest(f"invalid configuration key {key!r}")
         line = "{}={}\n".format(key, value.replace("\\", "\\\\").replace("\n", "\\n").replace("\r", "\\r"))
 
         async def change(target: str) -> Changes:
@@ -259,7 +263,10 @@ class BrokerAdmin(AdminBase):
     async def clean_up(
         self, what: Literal["log", "queues", "topics"] = "log", *, cluster: str | None = None, broker: str | None = None
     ) -> list[Outcome]:
-        """Delete expired log segments now; or, on Apache's brokers, the files of expired queues or deleted topics."""
+        """Delete expired log segments now.
+
+        On Apache RocketMQ brokers, "queues" deletes the files of expired queues, and "topics" those of deleted topics.
+        """
 
         async def clean(target: str) -> str:
             return (await self.session.request(target, _CLEANUPS[what])).remark or ""
@@ -267,37 +274,46 @@ class BrokerAdmin(AdminBase):
         return await self.session.apply(clean, await leaders(self.session, cluster, broker))
 
     async def set_writable(self, broker: str, writable: bool) -> list[Outcome]:
-        """Have every name server show a replica group's topics to producers as writable, or as read-only."""
+        """Mark a replica group's topics as writable or read-only in the routes of every name server."""
         code = RequestCode.ADD_WRITE_PERM_OF_BROKER if writable else RequestCode.WIPE_WRITE_PERM_OF_BROKER
 
         async def change(address: str) -> str:
             response = await self.session.request(address, code, {"brokerName": broker})
-            return f"{response.ext.get('addTopicCount' if writable else 'wipeTopicCount', 0)} topics changed"
+            return (
+                f"{plural(int(response.ext.get('addTopicCount' if writable else 'wipeTopicCount', 0)), 'topic')} "
+                "changed"
+            )
 
         return await self.session.apply(change, {address: address for address in self.session.namesrvs})
 
     async def create_replica_group(self, name: str, hosts: Sequence[str], *, preferred: str = "") -> dict[str, str]:
         """Create a replica group in the broker processes at these client addresses. Returns node id → address."""
         if name in (await self.session.cluster()).brokerAddrTable:
-            raise BadRequest(f"there is a group {name} already: add-replica adds replicas to it")
+            raise BadRequest(f"replica group {name} already exists: use add-replica to add replicas to it")
         return await create_group(self.session, name, tuple(hosts), preferred)
 
     async def remove_replica_group(self, name: str, *, force: bool = False, preview: bool = False) -> list[str]:
-        """Close a drained replica group; with `force`, any. Returns where each replica's files stay."""
+        """Remove a replica group, which must be drained unless `force` is true.
+
+        Returns a line per replica with the location of its remaining files.
+        """
         return await remove_group(self.session, name, force=force, preview=preview)
 
     async def transfer_leader(self, broker: str, node: str = "") -> None:
-        """Hand a replica group's leadership to a node, by default to the one that is best placed."""
+        """Transfer a replica group's leadership to a node, by default to the most suitable one."""
         ext = TransferLeaderHeader(group=broker, node=node).to_ext()
         await query_group(self.session, await find_group(self.session, broker), RequestCode.TRANSFER_GROUP_LEADER, ext)
 
     async def add_replica(self, broker: str, address: str, *, rank: int = -1, wait: float = 30.0) -> Membership:
-        """Add the waiting replica at a client address as a learner. `wait`: seconds to retry, as in an election."""
+        """Add the replica that is waiting to join at a client address, as a learner.
+
+        Retries for up to `wait` seconds, for example during an election.
+        """
         report = await find_group(self.session, broker)
         return await change_members(self.session, report, await joining(self.session, broker, address, rank), wait)
 
     async def promote_learner(self, broker: str, node: str, *, wait: float = 30.0) -> Membership:
-        """Make a learner a voter, waiting up to `wait` seconds for it to catch up."""
+        """Promote a learner to a voter, waiting up to `wait` seconds for it to catch up."""
         header = ChangeMembersHeader(group=broker, action="promote", node=node)
         return await change_members(self.session, await find_group(self.session, broker), header, wait)
 
@@ -309,16 +325,25 @@ class BrokerAdmin(AdminBase):
         return await change_members(self.session, await find_group(self.session, broker), header, wait)
 
     async def set_strategy(self, broker: str, strategy: str, *, required: int = 0) -> None:
-        """Switch a replica group to `raft`, `sync` or `async`. `required`: for `sync`, the replicas per write."""
+        """Switch a replica group to `raft`, `sync` or `async` replication.
+
+        For `sync`, `required` is the number of replicas that must store each write.
+        """
         ext = SetStrategyHeader(group=broker, strategy=strategy, required=required).to_ext()
         await query_group(self.session, await find_group(self.session, broker), RequestCode.SET_GROUP_STRATEGY, ext)
 
     async def promote_master(self, broker: str, node: str, *, force: bool = False) -> str:
-        """Make a slave the master; with `force`, even if it may lack messages. Returns what may be lost."""
+        """Promote a slave to master, and return a description of what may be lost.
+
+        `force` promotes it even if it may be missing messages.
+        """
         return await promote_at(self.session, await self._address_of(broker, node), broker, node, force)
 
     async def trust_log(self, broker: str, node: str, *, address: str = "", accept_loss: bool = False) -> str:
-        """Let a suspect replica vote and lead. Returns what may be lost; without `accept_loss`, the error says it."""
+        """Allow a suspect replica to vote and become leader, and return a description of what may be lost.
+
+        Without `accept_loss`, an error with that description is raised instead.
+        """
         ext = TrustLogHeader(group=broker, node=node, accept_loss=accept_loss).to_ext()
         address = address or await self._address_of(broker, node)
         return (await self.session.request(address, RequestCode.TRUST_LOG, ext)).ext.get("mayLose", "")
@@ -329,8 +354,8 @@ class BrokerAdmin(AdminBase):
             raise report.errors[min(report.refusals)]
         replica = (report.replicas or {}).get(node)
         if replica is None or not replica.addr:
-            known = ", ".join(sorted(report.replicas or {})) or "none responds"
-            raise NoRoute(f"{node} is no known replica of {broker}", advice=f"replicas: {known}")
+            known = ", ".join(sorted(report.replicas or {})) or "none responding"
+            raise NoRoute(f"{node} is not a known replica of {broker}", advice=f"replicas: {known}")
         return replica.addr
 
 
@@ -351,7 +376,7 @@ async def replication(session: Session, address: str) -> Replication:
 
 
 async def change_members(session: Session, view: GroupReport, header: ChangeMembersHeader, wait_s: float) -> Membership:
-    """Make one change, retrying for `wait_s` while there is no leader or a learner is catching up."""
+    """Apply one membership change, retrying for `wait_s` while there is no leader or a learner is catching up."""
     deadline = anyio.current_time() + wait_s
     while True:
         try:
@@ -367,7 +392,7 @@ async def change_members(session: Session, view: GroupReport, header: ChangeMemb
 
 
 async def is_trimq(session: Session, address: str) -> bool:
-    """False for Apache's brokers."""
+    """Return whether the broker is trimq's rather than Apache RocketMQ's."""
     ok = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
     response = await session.request(address, RequestCode.GROUP_STATUS, ok=ok)
     return response.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED
@@ -378,24 +403,24 @@ def is_unsupported(error: TrimqError) -> bool:
 
 
 async def find_group(session: Session, name: str) -> GroupReport:
-    """Raises `NoRoute` when the name server does not know the group."""
+    """Return a replica group's status. Raises `NoRoute` if it is not registered with the name server."""
     (broker,) = await registered_groups(session, name)
     return await statuses(session, broker)
 
 
 async def registered_groups(session: Session, name: str | None) -> list[BrokerData]:
-    """All groups by name, or only this one. Raises `NoRoute` when it is not registered."""
+    """Return all replica groups sorted by name, or only the named one. Raises `NoRoute` if it is not registered."""
     groups = {each.brokerName: each for each in all_groups(await session.cluster())}
     if name is None:
         return list(groups.values())
     if name not in groups:
         known = ", ".join(sorted(groups)) or "none"
-        raise NoRoute(f"no replica of group {name} is registered", advice=f"registered groups: {known}")
+        raise NoRoute(f"replica group {name} is not registered", advice=f"registered groups: {known}")
     return [groups[name]]
 
 
 async def statuses(session: Session, broker: BrokerData) -> GroupReport:
-    """Ask every replica how it is; those that no name server knows too."""
+    """Request the status of every replica, including members that are not registered with a name server."""
     addresses = tuple(addr for _, addr in sorted(broker.brokerAddrs.items()))
     reported: list[GroupStatus] = []
     errors: dict[str, TrimqError] = {}
@@ -415,7 +440,7 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
     if not reported:
         return GroupReport(broker.brokerName, broker.cluster, addresses, errors=errors)
     newest = max(reported, key=lambda declared: (declared.term, declared.leader is not None))
-    # A replica that did not respond may still be the leader in the others' eyes.
+    # The others may still report a replica that did not respond as the leader.
     replicas = {node: structs.replace(each, role="unknown") for node, each in newest.replicas.items()}
     for declared in reported:
         own = declared.replicas.get(declared.answeredBy)
@@ -426,17 +451,17 @@ async def statuses(session: Session, broker: BrokerData) -> GroupReport:
 
 
 async def own_status(session: Session, addr: str, group: str = "") -> tuple[GroupStatus, ReplicaStatus]:
-    """What the replica at an address says of its group and of itself. Raises `Disconnected`, `BrokerError`."""
+    """Return a replica's view of its group and its own status. Raises `Disconnected` or `BrokerError`."""
     response = await session.request(addr, RequestCode.GROUP_STATUS, {"group": group} if group else None)
     declared = GroupStatus.from_json(response.body)
     own = declared.replicas.get(declared.answeredBy)
     if own is None:
-        raise ProtocolError(f"{addr} does not say who it is")
+        raise ProtocolError(f"{addr} did not identify itself in its status")
     return declared, own
 
 
 async def query_group(session: Session, view: GroupReport, code: int, ext: Mapping[str, str]) -> Command:
-    """A request for the leader, by way of the first replica that takes it. Raises `NoRoute`, `BrokerError`."""
+    """Send a request to the leader through the first replica that accepts it. Raises `NoRoute` or `BrokerError`."""
     failures = []
     leaderless: BrokerError | None = None
     refusal: BrokerError | None = None
@@ -446,8 +471,8 @@ async def query_group(session: Session, view: GroupReport, code: int, ext: Mappi
         except Disconnected as error:
             failures.append(error.message)
         except BrokerError as error:
-            # A replica that was removed hears of no leader any more: the next one may. And only the replica on this
-            # machine takes orders from here: it passes them on to the leader.
+            # Try the next replica: a removed one no longer hears from the leader, and possibly only the replica on this
+            # machine accepts admin requests from here, which it forwards to the leader.
             if error.code == ResponseCode.SERVICE_NOT_AVAILABLE:
                 leaderless = error
             elif error.code == ResponseCode.NO_PERMISSION:
@@ -456,16 +481,21 @@ async def query_group(session: Session, view: GroupReport, code: int, ext: Mappi
                 raise
     if leaderless is not None or refusal is not None:
         raise leaderless or refusal  # type: ignore[misc]
-    raise NoRoute(f"no replica of group {view.name} answers: {'; '.join(failures)}")
+    raise NoRoute(f"no replica of {view.name} is responding: {'; '.join(failures)}")
 
 
 async def create_group(session: Session, group: str, hosts: tuple[str, ...], preferred: str = "") -> dict[str, str]:
-    """Returns node id to client address. Raises `BrokerError` when a process refuses; asking again is harmless."""
+    """Create a replica group and return its client addresses by node id.
+
+    Raises `BrokerError` if a process rejects the request. The call is safe to retry.
+    """
     nodes: dict[str, tuple[str, str]] = {}
     for host in hosts:
         declared, own = await own_status(session, host)
         if not own.peer:
-            raise BadRequest(f"{host} has no peer listener that a new group could share (strategy {declared.strategy})")
+            raise BadRequest(
+                f"{host} has no peer listener for a new replica group to share (strategy {declared.strategy})"
+            )
         if declared.answeredBy in nodes:
             raise BadRequest(f"{host} and {nodes[declared.answeredBy][0]} are the same node {declared.answeredBy}")
         nodes[declared.answeredBy] = (host, own.peer)
@@ -479,12 +509,12 @@ async def create_group(session: Session, group: str, hosts: tuple[str, ...], pre
 
 
 async def joining(session: Session, group: str, address: str, rank: int = -1) -> ChangeMembersHeader:
-    """What a replica that waits to be added says of itself. Raises `BadRequest` when it cannot be added."""
+    """Build the request that adds the replica waiting at `address`. Raises `BadRequest` if it cannot be added."""
     declared, own = await own_status(session, address)
     if declared.group != group:
-        raise BadRequest(f"{address} serves group {declared.group}, not {group}")
+        raise BadRequest(f"{address} belongs to replica group {declared.group}, not {group}")
     if not own.uuid or not own.peer:
-        raise BadRequest(f"{address} has no store that could join (strategy {declared.strategy})")
+        raise BadRequest(f"{address} has no store that can join a replica group (strategy {declared.strategy})")
     return ChangeMembersHeader(
         group=group,
         action="add",

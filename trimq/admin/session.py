@@ -1,7 +1,7 @@
-"""The transport of the admin library: finds name servers, leaders and replicas, and sends requests to them.
+"""The transport of the admin library. It finds name servers, leaders and replicas, and sends requests to them.
 
 Topics, consumer groups and accounts exist per replica group, so most calls go to several leaders. `Session.read_each`
-reads from them and `Session.apply` changes them; neither passes off a partial result as the whole.
+reads from them and `Session.apply` changes them. Neither presents a partial result as complete.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ __all__ = [
 
 RESPONSE_TIMEOUT_S = 5.0
 ELECTION_S = 2.0
-"""How long a request waits for a replica group to elect a leader."""
+"""The time that a request waits for a replica group to elect a leader."""
 POLL_S = 0.2
 IN_PARALLEL_MAX = 64
 
@@ -59,7 +59,7 @@ T = TypeVar("T")
 V = TypeVar("V")
 
 Changes = Mapping[str, tuple[object, object]]
-"""Setting → its previous and its new value."""
+"""Setting → (old value, new value)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,12 +70,12 @@ class Outcome:
     address: str
     changes: Changes = field(default_factory=dict)
     remark: str | None = None
-    """The server's own description, for changes that have no settings."""
+    """The server's description of a change that involves no settings."""
     error: TrimqError | None = None
 
 
 class ChangeFailed(TrimqError):
-    """At least one server did not apply a change. Repeating the call is safe."""
+    """At least one server did not apply a change. The call is safe to retry."""
 
     def __init__(self, outcomes: Sequence[Outcome]) -> None:
         self.outcomes = outcomes
@@ -83,25 +83,25 @@ class ChangeFailed(TrimqError):
         """The first server's error."""
         applied = ", ".join(each.broker for each in outcomes if each.error is None)
         failed = ", ".join(each.broker for each in outcomes if each.error is not None)
-        where = f"done in {applied}, but not in {failed}: " if applied else ""
+        where = f"applied in {applied}, but not in {failed}: " if applied else ""
         super().__init__(where + self.cause.message, advice=self.cause.advice)
 
 
 @dataclass(slots=True)
 class _Gaps:
-    """What is missing from the results within `Session.partial_results`."""
+    """The parts that are missing from the results inside `Session.partial_results`."""
 
     reasons: dict[str, str]
-    """By replica group or subject."""
+    """The reason for each gap, by replica group or subject."""
     unreachable: dict[str, TrimqError]
-    """Replica groups that are not tried again, since each attempt would wait for the timeout."""
+    """Replica groups that are not retried, because each attempt would wait for the timeout."""
 
 
 _gaps: ContextVar[_Gaps | None] = ContextVar("gaps", default=None)
 
 
 def note_gap(subject: str, error: TrimqError) -> None:
-    """Record that a part is missing. A request that Apache's brokers do not support is no gap."""
+    """Record that part of a result is missing, unless the broker simply does not support the request."""
     unsupported = isinstance(error, BrokerError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
     if (gaps := _gaps.get()) is not None and not unsupported:
         gaps.reasons.setdefault(subject, (isinstance(error, BrokerError) and error.remark) or str(error))
@@ -109,7 +109,7 @@ def note_gap(subject: str, error: TrimqError) -> None:
 
 @contextmanager
 def optional(subject: str) -> Iterator[None]:
-    """Within `Session.partial_results`, record an error of the block as a gap instead of raising it."""
+    """Inside `Session.partial_results`, record an error in the block as a gap instead of raising it."""
     try:
         yield
     except TrimqError as error:
@@ -120,7 +120,7 @@ def optional(subject: str) -> Iterator[None]:
 
 @contextmanager
 def strict() -> Iterator[None]:
-    """Suspend `Session.partial_results`, for the reads that decide where a change goes."""
+    """Suspend `Session.partial_results`, for reads that determine where a change is sent."""
     token = _gaps.set(None)
     try:
         yield
@@ -129,7 +129,7 @@ def strict() -> Iterator[None]:
 
 
 async def if_supported(call: Awaitable[T]) -> T | None:
-    """None if the broker lacks the request, as Apache's brokers and earlier versions of trimq may."""
+    """Await a call, or return None if the broker does not support it (Apache RocketMQ or an older trimq)."""
     try:
         return await call
     except BrokerError as error:
@@ -139,12 +139,12 @@ async def if_supported(call: Awaitable[T]) -> T | None:
 
 
 def leader_of(broker: BrokerData) -> str | None:
-    """The address that takes writes; None while nobody leads."""
+    """Return the leader's address, or None if the replica group has no leader."""
     return broker.brokerAddrs.get(0)
 
 
 class Session:
-    """Requests to one cluster. Each is sent once, so that a command fails fast; `ClientSession` retries."""
+    """A sender of requests to one cluster. Each is sent once, so that commands fail fast. `ClientSession` retries."""
 
     follows_leaders = False
 
@@ -193,7 +193,7 @@ class Session:
             with anyio.fail_after(RESPONSE_TIMEOUT_S):
                 return await self._client.invoke(addr, command)
         except TimeoutError:
-            raise Disconnected(f"{addr} did not answer within {RESPONSE_TIMEOUT_S:g} s") from None
+            raise Disconnected(f"{addr} did not respond within {RESPONSE_TIMEOUT_S:g} s") from None
 
     async def _wait_for_leader(self, group: str) -> str:
         deadline = anyio.current_time() + ELECTION_S
@@ -204,13 +204,14 @@ class Session:
             if address := leader_of(broker):
                 return address
             if anyio.current_time() >= deadline:
-                raise NoRoute(f"replica group {group} has no leader", advice="trimq doctor shows why")
+                raise NoRoute(f"replica group {group} has no leader", advice="run trimq doctor")
             await anyio.sleep(POLL_S)
 
     async def request_optional(self, addr: str, code: int, ext: Mapping[str, str]) -> Command | None:
-        """`request`, but None if the broker has nothing under the requested name.
+        """Like `request`, but return None if the requested resource does not exist on the broker.
 
-        RocketMQ uses the generic error code for that, as 4.x does for a refused login, so the remark decides.
+        RocketMQ reports that with the generic error code, which 4.x also uses for a rejected login, so the remark has
+        to be checked.
         """
         try:
             return await self.request(addr, code, ext)
@@ -221,7 +222,7 @@ class Session:
             raise
 
     async def inspect_refusal(self, addr: str) -> str:
-        """Why this broker's lists hold only what the account has rights for; empty if they are complete."""
+        """Return why this broker filters its lists by the account's rights, or "" if they are complete."""
         if not self.logged_in:
             return ""
         ok = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
@@ -234,13 +235,13 @@ class Session:
             raise Denied(reason)
 
     async def accepts_login(self, addr: str) -> bool:
-        """Whether a replica serves this session's account, or anyone if it has none. Needs no leader."""
+        """Return whether a replica accepts this session's credentials, or lack of them. Works without a leader."""
         ok, ext = (ResponseCode.SUCCESS, ResponseCode.NO_PERMISSION), {"after": "~"}  # an empty page
         return (await self.request(addr, RequestCode.GET_ALL_TOPIC_CONFIG, ext, ok=ok)).code == ResponseCode.SUCCESS
 
     @property
     def namesrvs(self) -> list[str]:
-        """Addresses of all name servers. They tell each other nothing: what changes one has to go to each."""
+        """The addresses of all name servers. They share no state, so a change must be sent to each."""
         return list(self._namesrvs)
 
     @property
@@ -252,19 +253,19 @@ class Session:
         return self._client.credentials
 
     def log_in(self, user: str, secret: str) -> None:
-        """Go on as this account."""
+        """Use this account for subsequent requests."""
         self._client.log_in(Credentials(user, secret))
 
     @asynccontextmanager
     async def as_account(self, user: str, secret: str) -> AsyncIterator[Session]:
-        """A session with connections of its own, logged in as another account."""
+        """Open a session with its own connections, logged in as another account."""
         async with self._client.open_sibling(Credentials(user, secret)) as client:
             yield Session(client, ";".join(self.namesrvs))
 
     async def request_namesrv(
         self, code: int, ext: Mapping[str, str] | None = None, *, ok: Iterable[int] = (0,)
     ) -> Command:
-        """One request to the first name server that answers."""
+        """Send a request to the first name server that responds."""
         failures: list[str] = []
         for addr in self.namesrvs:
             try:
@@ -274,15 +275,15 @@ class Session:
         raise no_name_server(*failures)
 
     async def cluster(self, name: str | None = None, *, topic: str = "") -> ClusterInfo:
-        """All replica groups and their addresses. Raises `NoRoute` when a cluster is named that does not exist.
+        """Return all replica groups and their addresses. Raises `NoRoute` if the named cluster does not exist.
 
-        With a `topic`, only groups that had it count as missing.
+        With `topic`, only replica groups that had the topic count as missing.
         """
         ext = ClusterInfoHeader(missing=True, topic=topic).to_ext()
         info = ClusterInfo.from_json((await self.request_namesrv(RequestCode.GET_BROKER_CLUSTER_INFO, ext)).body)
         if name is not None and name not in info.clusterAddrTable:
             known = ", ".join(sorted(info.clusterAddrTable)) or "none"
-            raise NoRoute(f"there is no cluster {name}", advice=f"known clusters: {known}")
+            raise NoRoute(f"cluster {name} does not exist", advice=f"available: {known}")
         return info
 
     async def topics(self) -> list[str]:
@@ -290,7 +291,7 @@ class Session:
         return sorted(TopicList.from_json(response.body).topicList)
 
     async def route(self, topic: str, at: str = "") -> TopicRouteData | None:
-        """None when no live broker has the topic. `at`: as this name server knows it."""
+        """Return a topic's route, or None if no running broker has the topic. `at` selects the name server."""
         ext = GetRouteHeader(topic=topic, accept_standard_json_only=True, logical=True).to_ext()
         ok = (ResponseCode.SUCCESS, ResponseCode.TOPIC_NOT_EXIST)
         requested = self.request(at, RequestCode.GET_ROUTEINFO_BY_TOPIC, ext, ok=ok) if at else None
@@ -298,21 +299,25 @@ class Session:
         return TopicRouteData.from_json(response.body) if response.code == ResponseCode.SUCCESS else None
 
     async def leaders(self, cluster: str | None = None, *, topic: str = "") -> dict[str, str]:
-        """Replica group to the address of its leader, sorted. Raises `NoRoute` when there is no leader at all.
+        """Return the leader's address of each replica group, sorted by name. Raises `NoRoute` if there is no leader.
 
-        A group that is down or has no leader maps to its own name, for which `request` raises: leaving it out would
-        make a partial result look complete. With a `topic`, groups that are down and did not have it are left out.
+        A replica group that is down or has no leader maps to its own name, for which `request` raises. Omitting it
+        would make a partial result appear complete. With `topic`, replica groups that are down and did not have the
+        topic are omitted.
         """
         info = await self.cluster(cluster, topic=topic)
         live = {name: leader_of(broker) for name, broker in info.brokerAddrTable.items()}
         names = [broker.brokerName for broker in all_groups(info, cluster)]
         if not any(live.get(name) or (self.follows_leaders and name in live) for name in names):
             known = ", ".join(names) or "none registered"
-            raise NoRoute(f"no broker leads (brokers: {known})", advice="start brokers, or wait for an election")
+            raise NoRoute(
+                f"no replica group has a leader (replica groups: {known})",
+                advice="start the brokers, or wait for an election",
+            )
         return {name: live.get(name) or name for name in names}
 
     async def require_all(self, cluster: str | None = None, *, topic: str = "") -> None:
-        """Raise `NoRoute` if a replica group is down, since the name server's routes then lack its queues."""
+        """Raise `NoRoute` if a replica group is down, since its queues are then missing from the routes."""
         missing = (await self.cluster(topic=topic)).missing
         if down := [name for name, broker in missing.items() if cluster in (None, broker.cluster)]:
             raise group_is_down(*down)
@@ -320,9 +325,10 @@ class Session:
     async def read_each(
         self, read: Callable[[str], Awaitable[T]], leaders: Mapping[str, str] | None = None
     ) -> dict[str, T]:
-        """Call `read` with a target for `request` at each of these replica groups, or at all; results by name.
+        """Call `read` for each of these replica groups (default: all), and return the results by name.
 
-        Raises the first error. Within `partial_results` it does so only if all have failed.
+        `read` receives a target to pass to `request`. The first error is raised, but inside `partial_results` only if
+        all reads have failed.
         """
         leaders = await self.leaders() if leaders is None else leaders
         found: dict[str, T] = {}
@@ -344,7 +350,7 @@ class Session:
     async def apply(
         self, change: Callable[[str], Awaitable[Changes | str | None]], targets: Mapping[str, str]
     ) -> list[Outcome]:
-        """Call `change` for each server, whether or not others fail. Raises `ChangeFailed` if any does."""
+        """Call `change` for every server, even if some fail. Raises `ChangeFailed` if any does."""
 
         async def one(name: str) -> Outcome:
             try:
@@ -361,7 +367,7 @@ class Session:
         return outcomes
 
     def target(self, name: str, address: str) -> str:
-        """What to pass to `request` for an item of `leaders`."""
+        """Return the target to pass to `request` for an item of `leaders`."""
         return name if self.follows_leaders else address
 
     @asynccontextmanager
@@ -377,19 +383,19 @@ class Session:
 
 
 def all_groups(info: ClusterInfo, cluster: str | None = None) -> list[BrokerData]:
-    """Replica groups by name, including those that are down, with their last known address."""
+    """Return the replica groups sorted by name, including those that are down, with their last known address."""
     groups = sorted((info.missing | info.brokerAddrTable).items())
     return [broker for _, broker in groups if cluster in (None, broker.cluster)]
 
 
 async def in_parallel(items: Iterable[T], work: Callable[[T], Awaitable[V]]) -> list[V]:
-    """`work` for each item, a bounded number at a time; results in the order of the items. Raises the first error."""
+    """Run `work` on each item with bounded concurrency, and return the results in order. Raises the first error."""
     return await side_by_side(work, items, most=IN_PARALLEL_MAX)
 
 
 @asynccontextmanager
 async def open_session(namesrv: str) -> AsyncIterator[Session]:
-    """A session that lives as long as the block."""
+    """Open a session for the duration of the block."""
     network = TrioNetwork()
     if is_page(namesrv):
         namesrv = ";".join(await fetch_addresses(network, namesrv))
@@ -402,40 +408,40 @@ async def open_session(namesrv: str) -> AsyncIterator[Session]:
 
 
 async def require_all(namesrv: str, cluster: str | None = None, *, topic: str = "") -> None:
-    """`Session.require_all`, for a command that has printed what the other replica groups hold."""
+    """Call `Session.require_all` in a new session, for a command that has already printed a partial result."""
     async with open_session(namesrv) as session:
         await session.require_all(cluster, topic=topic)
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class ReplicaAddress:
-    """One address of a broker name."""
+    """The address of one replica of a replica group."""
 
     broker: str
     id: int | None
-    """0 leads. None: it was named by its address."""
+    """The broker id, which is 0 for the leader, or None if the replica was selected by address."""
     address: str
 
 
 async def leaders(session: Session, cluster: str | None, broker: str | None, *, topic: str = "") -> dict[str, str]:
-    """Broker name to address of those who are to be told. Raises `NoRoute` where the options name none."""
+    """Return the leaders that a change is sent to, by replica group. Raises `NoRoute` if the options match none."""
     if broker is not None and ":" in broker:
         return {broker: broker}
     if broker is not None:
         known = await session.leaders()
         if broker not in known:
-            raise NoRoute(f"broker {broker} does not exist or has no leader", advice=f"known: {', '.join(known)}")
+            raise NoRoute(f"broker {broker} does not exist or has no leader", advice=f"available: {', '.join(known)}")
         return {broker: known[broker]}
     if cluster is None:
         clusters = sorted((await session.cluster()).clusterAddrTable)
         if len(clusters) > 1:
             advice = "choose one with cluster=" if session.follows_leaders else "choose one with -c"
-            raise NoRoute(f"there are {len(clusters)} clusters: {', '.join(clusters)}", advice=advice)
+            raise NoRoute(f"found {len(clusters)} clusters: {', '.join(clusters)}", advice=advice)
     return await session.leaders(cluster, topic=topic)
 
 
 async def replicas(session: Session, cluster: str | None, broker: str | None) -> list[ReplicaAddress]:
-    """Everybody who can tell of itself, of all clusters when none is named. Raises `NoRoute` where nobody is meant."""
+    """Return the selected replicas, from all clusters if none is specified. Raises `NoRoute` if none matches."""
     if broker is not None and ":" in broker:
         return [ReplicaAddress(broker, None, broker)]
     known = {each.brokerName: each for each in all_groups(await session.cluster(cluster))}
@@ -448,12 +454,12 @@ async def replicas(session: Session, cluster: str | None, broker: str | None) ->
     if not found:
         raise NoRoute(
             f"broker {broker} is not registered" if broker else "no brokers are registered",
-            advice=f"known: {', '.join(sorted(known)) or 'none'}",
+            advice=f"available: {', '.join(sorted(known)) or 'none'}",
         )
     return found
 
 
 def read_config(body: bytes) -> dict[str, str]:
-    """Servers write `key=value` lines, and values as they are: a backslash is one."""
+    """Parse a server's `key=value` lines. Values are not escaped, so a backslash is literal."""
     lines = (line.partition("=") for line in body.decode("utf-8", "replace").splitlines())
     return {key: value for key, equals, value in lines if equals}

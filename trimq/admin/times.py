@@ -1,4 +1,4 @@
-"""Formats wire timestamps for operators."""
+"""Formatting of wire timestamps for operators."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ["utc"]
 
 
 def utc(millis: int) -> str:
-    """A time on the wire as people read it, to the second; empty when there is none."""
+    """Format a timestamp in milliseconds as UTC, to the second. Returns "" if it is not set."""
     if millis <= 0:
         return ""
     return datetime.fromtimestamp(millis / 1000, tz=UTC).isoformat(sep=" ", timespec="seconds").removesuffix("+00:00")

@@ -13,6 +13,7 @@ import anyio
 from msgspec.structs import replace
 
 from trimq.admin.base import AdminBase
+from trimq.admin.plural import plural
 from trimq.admin.session import Changes, Outcome, Session, in_parallel, leader_of, leaders, strict
 from trimq.client.model import Queue, to_ms
 from trimq.client.requests import BrokerApi
@@ -60,9 +61,9 @@ __all__ = [
 
 READ_WRITE = PERM_READ | PERM_WRITE
 QUEUES_MAX = 65_535
-"""A queue's number has 16 bits in the log's tables."""
+"""A queue id has 16 bits in the log's tables."""
 UNREGISTER_S = 1.0
-"""Time for trimq's brokers to remove a deleted topic from a name server that refuses the request from here."""
+"""The time for trimq brokers to unregister a deleted topic from a name server that rejects our own request."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +76,7 @@ class Topic:
 
 @dataclass(frozen=True, slots=True)
 class Retention:
-    """A topic's own limits, as they were set (`2d`, `500MiB`); None where it has none."""
+    """A topic's own retention limits as they were set (`2d`, `500MiB`). A limit that is not set is None."""
 
     age: str | None
     queue_size: str | None
@@ -88,7 +89,7 @@ class TopicSettings:
     read_queues: int
     write_queues: int
     perm: int
-    """2 write, 4 read, 6 both."""
+    """2 for write, 4 for read, 6 for both."""
     ordered: bool
     attributes: Mapping[str, str]
 
@@ -99,7 +100,7 @@ class TopicSettings:
 
 @dataclass(frozen=True, slots=True)
 class TopicInfo:
-    """A topic's configuration. Where its replica groups differ, the properties report the first."""
+    """A topic's configuration. If it differs between replica groups, the properties use the first one's."""
 
     name: str
     kind: str
@@ -118,7 +119,7 @@ class TopicInfo:
 
     @property
     def type(self) -> str:
-        """Its attribute `message.type`, or empty."""
+        """The `message.type` attribute, or empty if it is not set."""
         return next(iter(self.brokers.values())).attributes.get("message.type", "")
 
     @property
@@ -132,13 +133,13 @@ class TopicInfo:
 
 @dataclass(frozen=True, slots=True, order=True)
 class QueueRange:
-    """The offsets that a queue holds: from `first` to before `end`."""
+    """The offsets that a queue holds, from `first` up to, but not including, `end`."""
 
     queue: Queue
     first: int
     end: int
     last_ms: int
-    """When its newest message was stored; 0 if it has none."""
+    """The store time of the newest message, or 0 if there is none."""
 
     @property
     def messages(self) -> int:
@@ -147,7 +148,7 @@ class QueueRange:
 
 @dataclass(frozen=True, slots=True)
 class TopicTotal:
-    """The messages that a topic holds, and all that it has ever received."""
+    """The number of messages that a topic holds, and the number that it has ever received."""
 
     messages: int
     received: int
@@ -155,7 +156,7 @@ class TopicTotal:
 
 @dataclass(frozen=True, slots=True)
 class Rate:
-    """Messages per second over the last minute, and in all within 24 hours or since the brokers started."""
+    """Messages per second over the last minute, and the total in the last 24 hours or since the brokers started."""
 
     per_second: float
     last_day: int
@@ -176,7 +177,7 @@ class TopicDetails:
 
 
 class TopicAdmin(AdminBase):
-    """The calls of `Admin` for topics."""
+    """The topic methods of `Admin`."""
 
     async def create_topic(
         self,
@@ -188,15 +189,15 @@ class TopicAdmin(AdminBase):
         compacted: bool = False,
         lite: bool = False,
     ) -> Topic:
-        """Create a topic with `queues` queues on each replica group, or change it to that; `groups`: only on these.
+        """Create or update a topic with `queues` queues in each replica group, or only in `groups`.
 
-        `priority`: its queues hold the priorities 0 to `queues` - 1, and pop consumers get the highest first.
-        `compacted`: it keeps the newest message of each key for good (`Client.table`). Its queues never change: once
-        it has messages, it stays in its replica groups.
-        `lite`: it is the parent of lite topics (`Client.lite`), and keeps its number of queues.
+        - `priority`: the queues hold the priorities 0 to `queues` - 1, and pop consumers receive the highest first.
+        - `compacted`: the newest message of each key is kept indefinitely (see `Client.table`). The queues never
+          change, so once the topic has messages it stays in its replica groups.
+        - `lite`: the topic is a parent of lite topics (see `Client.lite`), and its number of queues is fixed.
 
-        Returns once every group has it; the name server shows it within a moment. Raises the error of the first group
-        that refused; calling again is harmless.
+        Returns once every replica group has the topic. The name server lists it shortly afterwards. Raises the error of
+        the first replica group that rejects it. The call is safe to retry.
         """
         check_topic(name)
         _checked_queues(queues)
@@ -206,17 +207,17 @@ class TopicAdmin(AdminBase):
         if unknown or not chosen:
             raise NoRoute(
                 f"no such replica group: {', '.join(unknown) or 'none is registered'}",
-                advice=f"known: {', '.join(sorted(known))}" if known else "start brokers",
+                advice=f"available: {', '.join(sorted(known))}" if known else "start a broker",
             )
         if kept := await self._groups_with_keys(name):
             if groups is not None and not kept >= set(chosen):
                 raise BadRequest(
-                    f"{name} is compacted and its keys must not move: it stays in {', '.join(sorted(kept))}",
+                    f"topic {name} is compacted, so its keys cannot move out of {', '.join(sorted(kept))}",
                     advice="copy it to a new topic",
                 )
             chosen = sorted(kept.intersection(chosen))
         if lite and priority:
-            raise BadRequest("a topic has either priorities or lite topics")
+            raise BadRequest("a topic cannot have both priorities and lite topics")
         attributes = {
             "+message.type=PRIORITY": priority,
             "+message.type=LITE": lite,
@@ -234,7 +235,7 @@ class TopicAdmin(AdminBase):
         return Topic(name, dict.fromkeys(chosen, queues))
 
     async def _groups_with_keys(self, name: str) -> set[str]:
-        """The replica groups of a compacted topic that has messages: one more would change the queues of its keys."""
+        """Return the replica groups of a non-empty compacted topic. Adding one would map its keys to other queues."""
         route = await self._instance.namesrv.route(name)
         if route is not None and route.compacted:
             await self._instance.routes.refresh(name)
@@ -244,7 +245,7 @@ class TopicAdmin(AdminBase):
         return set()
 
     async def topics(self, *, system: bool = False) -> Sequence[Topic]:
-        """All topics, sorted by name; `system`: the system's own and the groups' retry topics too."""
+        """Return all topics, sorted by name. `system` includes system, retry and dead-letter topics."""
         found = []
         for name in await self._instance.namesrv.topics():
             if not system and (is_system_topic(name) or is_derived(name)):
@@ -256,19 +257,24 @@ class TopicAdmin(AdminBase):
         return found
 
     async def route(self, topic: str) -> Route:
-        """Where a topic lives, asked now. Raises `NoRoute` when no broker has it."""
+        """Fetch a topic's current route from the name server. Raises `NoRoute` if no broker has the topic."""
         route = await self._instance.namesrv.route(topic)
         if route is None:
-            raise NoRoute(f"no broker has the topic {topic!r}", advice="check its name, and that its brokers are up")
+            raise NoRoute(
+                f"topic {topic!r} not found on any broker", advice="check the name, and that its brokers are running"
+            )
         return route
 
     async def list_topics(self, *, system: bool = False) -> list[TopicInfo]:
-        """All topics with their settings, by name. `system` adds the brokers' own, and retry and dead-letter topics."""
+        """Return all topics with their settings, sorted by name.
+
+        `system` includes system, retry and dead-letter topics.
+        """
         found = await self._infos(await self.session.leaders())
         return await self._visible([each for each in found if system or not each.kind], "topic")
 
     async def topic_totals(self) -> dict[str, TopicTotal]:
-        """The offsets of every topic, summed over its queues. Topics that have never had a message may be absent."""
+        """Return the message totals of every topic. Topics that have never had a message may be absent."""
 
         async def read(target: str) -> Mapping[str, tuple[int, int]]:
             ok = (ResponseCode.SUCCESS, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
@@ -291,7 +297,7 @@ class TopicAdmin(AdminBase):
         return totals
 
     async def topic_info(self, name: str, *, cluster: str | None = None, broker: str | None = None) -> TopicInfo:
-        """One topic's settings. Raises `NoRoute` if it does not exist."""
+        """Return a topic's settings. Raises `NoRoute` if it does not exist."""
         holders = await self._holders(name, cluster, broker, required=False)
         for info in await self._infos(holders, name):
             return info
@@ -323,24 +329,24 @@ class TopicAdmin(AdminBase):
     async def topic_queues(
         self, name: str, *, cluster: str | None = None, broker: str | None = None
     ) -> list[QueueRange]:
-        """The offsets in each queue of a topic; empty if it does not exist."""
+        """Return the offset range of each queue of a topic, or an empty list if the topic does not exist."""
         return await queue_ranges(self.session, name, await self._selected(cluster, broker, name))
 
     async def topic_readers(self, name: str, *, cluster: str | None = None, broker: str | None = None) -> list[str]:
-        """The consumer groups that subscribe to a topic or have offsets in it."""
+        """Return the consumer groups that subscribe to a topic or have offsets in it."""
         at = await self._holders(name, cluster, broker, required=False)
         found = await self.session.read_each(partial(readers_of, self.session, name), at)
         return sorted({group for groups in found.values() for group in groups})
 
     async def topic_rate(self, name: str, group: str = "") -> Rate:
-        """Messages sent to a topic or, with `group`, delivered from it to that consumer group."""
+        """Return the rate of messages sent to a topic or, with `group`, delivered from it to that consumer group."""
         counter, key = ("GROUP_GET_NUMS", f"{name}@{group}") if group else ("TOPIC_PUT_NUMS", name)
         at = await self.session.leaders(topic=name)
         parts = (await self.session.read_each(lambda to: counted(self.session, counter, key, [to]), at)).values()
         return Rate(sum(rate for rate, _ in parts), sum(day for _, day in parts))
 
     async def describe_topic(self, name: str) -> TopicDetails:
-        """A topic's settings, queues, consumer groups and rate. Raises `NoRoute` if it does not exist."""
+        """Return a topic's settings, queues, consumer groups and rate. Raises `NoRoute` if it does not exist."""
         info = await self.topic_info(name)
         queues, readers = await self.topic_queues(name), await self.topic_readers(name)
         return TopicDetails(info, queues, readers, await self.topic_rate(name))
@@ -358,9 +364,9 @@ class TopicAdmin(AdminBase):
         cluster: str | None = None,
         broker: str | None = None,
     ) -> list[Outcome]:
-        """Create a topic or replace its queues and permission, as mqadmin's `updateTopic` does.
+        """Create a topic or replace its queue counts and permission, like mqadmin's `updateTopic`.
 
-        `attributes` are changes: `+name=value,-name`. `force` removes queues even if they have unread messages.
+        `attributes` is a list of edits: `+name=value,-name`. `force` removes queues even if they have unread messages.
         """
         header = CreateTopicHeader(
             topic=check_topic(name),
@@ -388,9 +394,9 @@ class TopicAdmin(AdminBase):
         cluster: str | None = None,
         broker: str | None = None,
     ) -> list[Outcome]:
-        """Change the given settings of an existing topic. `queues` is the number in each replica group.
+        """Change the given settings of an existing topic. `queues` is the number per replica group.
 
-        A lower `write_queues` lets consumers empty the other queues before they are removed.
+        Lowering `write_queues` first lets consumers drain the other queues before they are removed.
         """
         edits = [each.strip() for each in attributes.split(",") if each.strip()]
         wanted = {key[1:]: value if key[:1] == "+" else "off" for key, _, value in (e.partition("=") for e in edits)}
@@ -398,8 +404,8 @@ class TopicAdmin(AdminBase):
         async def update(target: str) -> Changes:
             config = (await topic_table(self.session, target)).topicConfigTable.get(name)
             if config is None:
-                await queue_offsets(self.session, name, target)  # raises the refusal, if the topic is merely hidden
-                raise NoRoute(f"{target} has no topic {name}", advice="")
+                await queue_offsets(self.session, name, target)  # raises if the topic exists but is hidden
+                raise NoRoute(f"topic {name} does not exist on {target}", advice="")
             changes: dict[str, tuple[object, object]] = {}
             if queues is not None:
                 changes["queues"] = config.writeQueueNums, _checked_queues(queues)
@@ -415,7 +421,7 @@ class TopicAdmin(AdminBase):
         targets = await leaders(self.session, cluster, broker, topic=name)
         if not broker and (route := await self.session.route(name)) is not None:
             routed = {each.brokerName for each in route.queueDatas}
-            # A replica group that is down or has no leader stays: it may have the topic.
+            # Keep replica groups that are down or have no leader, since they may have the topic.
             targets = {group: at for group, at in targets.items() if group in routed or at == group} or targets
         return await self.session.apply(update, targets)
 
@@ -431,7 +437,7 @@ class TopicAdmin(AdminBase):
         """Limit the age of a topic's messages (`2d`) or the size of each queue (`500MiB`); `off` removes a limit."""
         wanted = {key: value for key, value in ((KEEP_TIME, age), (KEEP_BYTES, queue_size)) if value is not None}
         if not wanted or any("," in value for value in wanted.values()):
-            raise BadRequest("an age such as 2d or a queue size such as 500MiB is needed")
+            raise BadRequest("retention requires an age such as 2d or a queue size such as 500MiB")
         attributes = ",".join(f"-{key}" if value == "off" else f"+{key}={value}" for key, value in wanted.items())
         await self._holders(name, cluster, broker)
         return await self.update_topic(name, attributes=attributes, cluster=cluster, broker=broker)
@@ -439,12 +445,12 @@ class TopicAdmin(AdminBase):
     async def purge_topic(
         self, name: str, *, before: datetime | None = None, cluster: str | None = None, broker: str | None = None
     ) -> list[Outcome]:
-        """Delete a topic's messages, or those stored before a time, whether they were read or not."""
+        """Delete all of a topic's messages, or those stored before a time, whether or not they were consumed."""
         header = PurgeTopicHeader(topic=name, before=None if before is None else to_ms(before))
 
         async def purge(target: str) -> str:
             response = await self.session.request(target, RequestCode.PURGE_TOPIC, header.to_ext())
-            return f"{response.ext['deleted']} messages deleted"
+            return f"{plural(int(response.ext['deleted']), 'message')} deleted"
 
         return await self.session.apply(purge, await self._holders(name, cluster, broker))
 
@@ -453,19 +459,22 @@ class TopicAdmin(AdminBase):
         holders = await self._holders(name, cluster, broker)
         outcomes = await self.session.apply(partial(delete_at, self.session, name), holders)
         if still := await forget_topic(self.session, name, set(holders)):
-            raise NoRoute(f"the messages are deleted, but a name server still has the topic: {'; '.join(still)}")
+            raise NoRoute(f"the messages were deleted, but a name server still lists the topic: {'; '.join(still)}")
         return outcomes
 
     async def _holders(
         self, topic: str, cluster: str | None, broker: str | None, *, required: bool = True
     ) -> dict[str, str]:
-        """The leaders that have a topic. `required`, for a change: raises `NoRoute` if there is none, or one is out."""
+        """Return the leaders of the replica groups that have a topic.
+
+        With `required`, as needed for a change, raises `NoRoute` if there is none or one is unavailable.
+        """
         if required:
             targets = await leaders(self.session, cluster, broker, topic=topic)
             route = None if broker or self.session.follows_leaders else await self.session.route(topic)
             for each in route.brokerDatas if route is not None else ():
                 if leader_of(each) is None and cluster in (None, each.cluster):
-                    raise NoRoute(f"{each.brokerName} has {topic} and no leader", advice="wait for an election")
+                    raise NoRoute(f"{each.brokerName} hosts {topic} but has no leader", advice="wait for an election")
         else:
             targets = await self._selected(cluster, broker, topic)
         with strict() if required else nullcontext():
@@ -477,17 +486,17 @@ class TopicAdmin(AdminBase):
 
 
 def _no_topic(name: str) -> NoRoute:
-    return NoRoute(f"there is no topic {name}", advice="check its name")
+    return NoRoute(f"topic {name} does not exist", advice="check the name")
 
 
 def _checked_queues(count: int) -> int:
     if not 0 < count <= QUEUES_MAX:
-        raise BadRequest(f"queues={count}: 1 to {QUEUES_MAX} are possible")
+        raise BadRequest(f"queues must be between 1 and {QUEUES_MAX}, got {count}")
     return count
 
 
 def topic_kind(topic: str) -> str:
-    """`TopicInfo.kind`, as far as the name shows it."""
+    """Return `TopicInfo.kind`, as far as it can be derived from the name."""
     if is_derived(topic):
         return "retry" if group_of_retry(topic) else "dead letters"
     return "system" if is_system_topic(topic) or is_reserved(topic) else ""
@@ -498,12 +507,12 @@ def permission_text(perm: int) -> str:
 
 
 async def topic_table(session: Session, address: str) -> TopicConfigTable:
-    """All topics of one broker."""
+    """Return all topics of one broker."""
     return TopicConfigTable.from_json((await session.request(address, RequestCode.GET_ALL_TOPIC_CONFIG)).body)
 
 
 async def system_topics(session: Session, address: str) -> list[str]:
-    """The topics that one broker regards as its own."""
+    """Return one broker's system topics."""
     response = await session.request(address, RequestCode.GET_SYSTEM_TOPIC_LIST_FROM_BROKER)
     return TopicList.from_json(response.body).topicList
 
@@ -518,7 +527,7 @@ async def put_config(
     perm: int | None = None,
     attributes: str = "",
 ) -> None:
-    """Write a topic at one broker as in `config`, except for the arguments. `attributes` are changes."""
+    """Write a topic's `config` to one broker, overridden by the other arguments. `attributes` is a list of edits."""
     read, write = queues or config.readQueueNums, write_queues or queues or config.writeQueueNums
     header = CreateTopicHeader.like(config, read, write, config.perm if perm is None else perm)
     await session.request(address, RequestCode.UPDATE_AND_CREATE_TOPIC, replace(header, attributes=attributes).to_ext())
@@ -529,7 +538,7 @@ async def delete_at(session: Session, topic: str, address: str) -> None:
 
 
 async def queue_ranges(session: Session, topic: str, at: Mapping[str, str] | None = None) -> list[QueueRange]:
-    """A topic's queues at these leaders, or at all."""
+    """Return the offset ranges of a topic's queues at these leaders, or at all leaders."""
     return sorted(
         QueueRange(Queue(topic, mq.brokerName, mq.queueId), each.minOffset, each.maxOffset, each.lastUpdateTimestamp)
         for table in (await session.read_each(partial(queue_offsets, session, topic), at)).values()
@@ -542,16 +551,16 @@ async def known_route(session: Session, topic: str) -> TopicRouteData:
     if route is None:
         await session.require_all(topic=topic)
         raise NoRoute(
-            f"topic {topic} does not exist, or none of its brokers is up",
-            advice="check its name: trimq topic list shows all",
+            f"topic {topic} does not exist, or none of its brokers is running",
+            advice="see trimq topic list",
         )
     return route
 
 
 async def forget_topic(session: Session, topic: str, deleted: set[str]) -> list[str]:
-    """Have name servers forget a topic that no broker has any more; what those say that do not.
+    """Remove a topic that no broker has any more from the name servers, and return the errors.
 
-    trimq's brokers tell them by themselves, Apache's never do.
+    trimq brokers unregister a deleted topic themselves, but Apache RocketMQ brokers do not.
     """
     still: list[str] = []
     for address in session.namesrvs:
@@ -569,14 +578,14 @@ async def forget_topic(session: Session, topic: str, deleted: set[str]) -> list[
 
 
 async def readers_of(session: Session, topic: str, address: str) -> list[str]:
-    """Consumer groups that subscribe to the topic at one broker, or have offsets on it."""
+    """Return the consumer groups that subscribe to a topic or have offsets in it, at one broker."""
     ext = TopicStatsHeader(topic=topic).to_ext()
     response = await session.request(address, RequestCode.QUERY_TOPIC_CONSUME_BY_WHO, ext)
     return sorted(decode_body(response.body, dict[str, list[str]]).get("groupList", []))
 
 
 async def queue_offsets(session: Session, topic: str, address: str) -> Mapping[MQ, TopicOffset] | None:
-    """The queues of a topic at one broker; None when it does not have the topic."""
+    """Return the offsets of a topic's queues at one broker, or None if the broker does not have the topic."""
     response = await session.request(
         address,
         RequestCode.GET_TOPIC_STATS_INFO,
@@ -587,7 +596,7 @@ async def queue_offsets(session: Session, topic: str, address: str) -> Mapping[M
 
 
 async def counted(session: Session, name: str, key: str, addresses: list[str]) -> tuple[float, int]:
-    """Messages per second now, and within a day, at all these brokers."""
+    """Return a counter's current rate per second and its total for the last day, summed over these brokers."""
     ext = StatsDataHeader(stats_name=name, stats_key=key).to_ext()
     rate, day = 0.0, 0
     for address in addresses:

@@ -1,10 +1,10 @@
-"""Messages that are in no queue of their topic yet: delayed ones, retries, and undecided transactions.
+"""Pending messages that are not yet in a queue of their topic: delayed messages, retries and open transactions.
 
-Every broker hands out what waits at a delay level; only trimq says which timed messages still wait. These can be
-copied. The others are counted, so that a command can say what it leaves behind.
+Any broker serves the messages that wait at a delay level, but only trimq lists its pending timer messages. Those can be
+copied. The rest are only counted, so that a command can report what it omits.
 """
 
-# ruff: noqa: RUF012  (msgspec gives each value a dict of its own)
+# ruff: noqa: RUF012  (msgspec copies the default for each instance)
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ import anyio
 import msgspec
 
 from trimq.admin.messages import transactions_at
+from trimq.admin.plural import plural
 from trimq.admin.replica_groups import is_trimq, stats_at
 from trimq.admin.session import if_supported, in_parallel
 from trimq.admin.topics import queue_offsets
@@ -35,19 +36,19 @@ __all__ = ["LEVELS_TOPIC", "Waiting", "destination"]
 
 LEVELS_TOPIC = "SCHEDULE_TOPIC_XXXX"
 REVIVE_PREFIX = "rmq_sys_REVIVE_LOG_"
-"""With the cluster's name, the topic for which RocketMQ keeps pops and acknowledgements as timers."""
+"""Followed by the cluster name, the topic for which RocketMQ stores pops and acknowledgements as timers."""
 TRANSIT_S = 10.0
-"""So long a group may bring none of its messages in transit home."""
+"""The timeout for a replica group to make progress forwarding its in-transit messages to their owners."""
 AT_ONCE = 32
 VIEW_MAX = 256
 VIEW_BYTES = 256 << 10
-"""Timed messages, and roughly their bytes, to fetch with one request."""
+"""The maximum number of timer messages, and roughly their bytes, to fetch in one request."""
 HALVES = {"topic": "RMQ_SYS_TRANS_HALF_TOPIC", "queueId": "0"}
 
 
 class _Delivered(Body, frozen=True, kw_only=True):
     offsetTable: dict[int, int] = {}
-    """Delay level → messages delivered."""
+    """Delay level → number of messages delivered."""
 
 
 class _Timer(Body, frozen=True, kw_only=True):
@@ -59,7 +60,7 @@ class _Timers(Body, frozen=True, kw_only=True):
 
 
 def destination(record: Record, broker: str) -> Queue:
-    """Where a waiting message goes at its time."""
+    """Return the queue that a pending message goes to when it is due."""
     queue = get(record.properties, b"REAL_QID") or b""
     return Queue(_topic(record.properties), broker, int(queue) if queue.isdigit() and len(queue) < 10 else 0)
 
@@ -69,17 +70,20 @@ def _topic(properties: bytes) -> str:
 
 
 class Waiting:
-    """What waits at one broker name. What waits for logical queues is counted by the groups that took it."""
+    """The pending messages of one broker name.
+
+    Pending messages for logical queues are counted by the replica groups that accepted them.
+    """
 
     def __init__(self, mq: Client, broker: str) -> None:
         self._mq = mq
         self._session = mq.admin.session
         self._broker = broker
         self.unread = 0
-        """After `read`: timed messages that the broker does not hand out."""
+        """The number of timer messages that the broker does not expose. Set by `read`."""
 
     async def count(self) -> int:
-        """How many wait for their time at most, of all topics."""
+        """Return an upper bound on the number of delayed messages, over all topics."""
         if self._broker == LOGICAL_GROUP:
             return sum([len(await each._in_transit()) for each in await self._groups()])
         levels = sum(map(len, (await self._levels()).values()))
@@ -89,21 +93,22 @@ class Waiting:
         return levels + sum(count for topic, count in timers.items() if not topic.startswith(REVIVE_PREFIX))
 
     async def undecided(self) -> int:
-        """Open transactions of all topics. Apache's brokers count a decided one until their next check."""
+        """Count the open transactions of all topics. Apache RocketMQ includes finished ones until its next check."""
         if self._broker == LOGICAL_GROUP:
             return 0
-        ours = await if_supported(transactions_at(self._session, self._broker))
-        if ours is not None:
-            return ours.open
+        listed = await if_supported(transactions_at(self._session, self._broker))
+        if listed is not None:
+            return listed.open
         done = await self._try(RequestCode.QUERY_CONSUMER_OFFSET, consumerGroup="CID_RMQ_SYS_TRANS", **HALVES)
         end = await self._request(RequestCode.GET_MAX_OFFSET, **HALVES)
         return max(0, int(end.ext["offset"]) - (int(done.ext["offset"]) if done else 0))
 
     async def has_unsettled_pops(self, reader: PullConsumer, cluster: str) -> bool:
-        """Whether a RocketMQ broker may still redeliver a popped message. trimq's offsets never pass such a message.
+        """Return whether a RocketMQ broker may still redeliver a popped message.
 
-        RocketMQ advances the offset when it delivers, and writes a checkpoint. That waits in a timer for the invisible
-        time, and then in the revive topic, whose reader moves what was not acknowledged to a retry topic.
+        trimq's offsets never pass such a message. RocketMQ advances the offset on delivery and writes a checkpoint. The
+        checkpoint waits in a timer for the invisible time, and then in the revive topic, whose reader moves
+        unacknowledged messages to a retry topic.
         """
         topic = REVIVE_PREFIX + cluster
         if self._broker == LOGICAL_GROUP or await is_trimq(self._session, self._broker):
@@ -113,7 +118,7 @@ class Waiting:
         for queue, bounds in (await queue_offsets(self._session, topic, self._broker) or {}).items():
             ext = {"consumerGroup": "CID_RMQ_SYS_REVIVE_GROUP", "topic": topic, "queueId": str(queue.queueId)}
             done = await self._try(RequestCode.QUERY_CONSUMER_OFFSET, **ext, setZeroIfNotFound="false")
-            # The offset is that of the last checkpoint that was handled. Acknowledgements may follow it for ever.
+            # The offset is that of the last checkpoint handled. Acknowledgements may remain after it indefinitely.
             at = max(bounds.minOffset, int(done.ext["offset"]) + 1 if done else 0)
             while at < bounds.maxOffset:
                 got = await reader.read_stored(Queue(topic, self._broker, queue.queueId), at, max=1024, wait=0)
@@ -123,20 +128,23 @@ class Waiting:
         return False
 
     async def read(self, reader: PullConsumer, topics: Container[str]) -> AsyncIterator[bytes]:
-        """The record of each message for these topics that waits now, and still does when this ends; some more."""
+        """Yield the records of the pending messages for these topics.
+
+        Every message that is pending for the whole call is included. Others may be too.
+        """
         if self._broker == LOGICAL_GROUP:
             for group in await self._groups():
                 async for record in group.read(reader, topics):
                     yield record
                 self.unread += group.unread
-                await group._arrived()
+                await group._wait_for_transit()
             return
         for number, offsets in (await self._levels()).items():
             queue, at = Queue(LEVELS_TOPIC, self._broker, number), offsets.start
             while at < offsets.stop:
                 got = await reader.read_stored(queue, at, max=min(offsets.stop - at, 4096), wait=0)
                 if got.next_offset <= at:
-                    raise BadInput(f"{queue} gives nothing at {at}", advice="trimq doctor looks for the reason")
+                    raise BadInput(f"{queue} returned no message at offset {at}", advice="run trimq doctor")
                 at = got.next_offset
                 for head in iter_records(got.body):
                     if _topic(head.properties) in topics:
@@ -162,13 +170,13 @@ class Waiting:
         return [Waiting(self._mq, group.name) for group in (await self._mq.admin.cluster()).groups]
 
     async def _in_transit(self) -> range:
-        """Offsets of the messages that have waited here, and are on their way to another group."""
+        """Return the offsets of the messages that became due here and are being forwarded to another replica group."""
         for row in (await queue_offsets(self._session, TRANSIT_TOPIC, self._broker) or {}).values():
             return range(row.minOffset, row.maxOffset)
         return range(0)
 
-    async def _arrived(self) -> None:
-        """Wait until what is in transit now is in its queues."""
+    async def _wait_for_transit(self) -> None:
+        """Wait until the messages that are now in transit have reached their queues."""
         left, since = await self._in_transit(), anyio.current_time()
         while left:
             await anyio.sleep(0.1)
@@ -176,24 +184,24 @@ class Waiting:
                 left, since = range(start, left.stop), anyio.current_time()
             elif anyio.current_time() - since > TRANSIT_S:
                 raise NoRoute(
-                    f"{len(left)} messages of {self._broker} do not reach their logical queues",
-                    advice="its log says why",
+                    f"{self._broker} cannot forward {plural(len(left), 'message')} to logical queues",
+                    advice="see the broker's log",
                 )
 
     async def _records(self, positions: Sequence[int]) -> list[bytes]:
-        """A broker returns the first one at least; earlier versions never more."""
+        """Fetch the records at these positions. A response has at least one, and from older brokers exactly one."""
         records: list[bytes] = []
         while rest := positions[len(records) :]:
             header = ViewMessageHeader(offset=rest[0], more=",".join(map(str, rest[1:])))
             body = (await self._request(RequestCode.VIEW_MESSAGE_BY_ID, **header.to_ext())).body
             found = [body[head.at : head.at + head.size] for head in iter_records(body)]
             if not found:
-                raise BadInput(f"{self._broker} returns no message at {rest[0]}", advice="run trimq doctor")
+                raise BadInput(f"{self._broker} returned no message at position {rest[0]}", advice="run trimq doctor")
             records += found
         return records
 
     async def _timers(self) -> list[TimedMessage]:
-        """The broker may move a message to a page that was read already, so a second walk looks for moved ones."""
+        """List all timer messages in two passes, because the broker may move one to a page that was already read."""
         found: list[TimedMessage] = []
         seen: dict[tuple[str, int], int] = {}
         for walk in range(2):
@@ -203,7 +211,7 @@ class Waiting:
                 after = page.ext.get("next", "")
                 for each in TimerList.from_json(page.body).messages:
                     before = seen.get((each.msgId, each.dueMs))
-                    if before is None or (not walk and before == each.rolled):  # or one object that was sent twice
+                    if before is None or (not walk and before == each.rolled):  # or one message sent twice
                         seen[each.msgId, each.dueMs] = each.rolled
                         found.append(each)
         return found

@@ -1,12 +1,12 @@
-"""A cluster's messages, topics, consumer groups and offsets: into files, back, and over to another cluster.
+"""Backup, restore and mirroring of a cluster's messages, topics, consumer groups and offsets.
 
-Everything goes through the client and the admin library, so each side may be trimq or Apache's RocketMQ.
+Everything goes through the client and the admin library, so either side may be trimq or Apache RocketMQ.
 
-- `cluster`: what a cluster has beside its messages, read and made,
-- `catalog`: accounts, subscriptions, schedules and cuts, which only trimq has,
-- `destination`: where a source's queues are in the cluster that is filled,
-- `archive`: the files of a backup,
-- `save`: a cluster into files,
-- `restore`: files into an empty cluster,
-- `mirror`: a running cluster into another one, until the moment of the switch.
+- `cluster`: reading and creating a cluster's metadata
+- `catalog`: accounts, subscriptions, schedules and savepoints, which only trimq has
+- `destination`: the mapping from source queues to destination queues
+- `archive`: the file format of a backup
+- `save`: backing up a cluster to files
+- `restore`: restoring a backup into an empty cluster
+- `mirror`: continuously copying a running cluster to another, until the cutover
 """

@@ -1,4 +1,4 @@
-"""Copies accounts, with their secrets and policies, between running clusters of trimq or RocketMQ (ACL 2.0)."""
+"""Copying of accounts, with their secrets and policies, between running trimq or RocketMQ (ACL 2.0) clusters."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ _Account = tuple[UserInfo, AclInfo | None]
 class CopiedAccounts:
     created: list[str]
     kept: list[str]
-    """The destination has accounts of these names, which were not changed."""
+    """Accounts that already existed at the destination and were not changed."""
 
 
 async def copy_accounts(source: trimq.Client, target: trimq.Client) -> CopiedAccounts:
-    """Create the source's accounts at each broker of the target that lacks them. Both clients must be admins.
+    """Create the source's accounts on each target broker that lacks them. Both clients must be admins.
 
-    Raises `BadRequest`, after copying the others, if the target refuses some.
+    If the target rejects some accounts, raises `BadRequest` after copying the others.
     """
     accounts, session = await _read(source), target.admin.session
     own = session.credentials.user if session.credentials else None
@@ -37,7 +37,7 @@ async def copy_accounts(source: trimq.Client, target: trimq.Client) -> CopiedAcc
     refused: dict[str, str] = {}
     for group in await replica_groups(target):
         present = {user.username for user in await users_at(session, group.name)}
-        # The first account turns authentication on, so it must be the one that signs.
+        # The first account enables authentication, so it must be the one that signs our requests.
         for name in sorted(accounts.keys() - present, key=lambda name: (name != own, name)):
             try:
                 await put_account(session, group.name, *accounts[name])
@@ -46,14 +46,17 @@ async def copy_accounts(source: trimq.Client, target: trimq.Client) -> CopiedAcc
                 refused[name] = f"{name} ({error.remark})"
     if refused:
         raise BadRequest(
-            f"the destination refuses the accounts {', '.join(refused.values())}",
-            advice="change them at the source, or create them at the destination, and run the command again",
+            f"the destination rejected these accounts: {', '.join(refused.values())}",
+            advice="change them at the source or create them at the destination, then run the command again",
         )
     return CopiedAccounts(sorted(created), sorted(accounts.keys() - created))
 
 
 async def _read(mq: trimq.Client) -> dict[str, _Account]:
-    """RocketMQ's brokers each keep their own accounts. Copying one of two versions would lock clients out."""
+    """Read the source's accounts, and raise `BadRequest` if one differs between brokers.
+
+    Each RocketMQ broker has its own accounts, and copying one of two versions would lock clients out.
+    """
     session = mq.admin.session
     accounts: dict[str, _Account] = {}
     for group in await replica_groups(mq):
@@ -73,7 +76,7 @@ async def _read(mq: trimq.Client) -> dict[str, _Account]:
             first_user, first_acl = accounts.setdefault(name, (user, acl))
             if first_user != user or _policies(first_acl) != _policies(acl):
                 raise BadRequest(
-                    f"the account {name} differs between the brokers of the source",
+                    f"account {name} differs between the source's brokers",
                     advice="give it the same secret and policies on all of them",
                 )
     return accounts

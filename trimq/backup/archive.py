@@ -1,19 +1,19 @@
-"""The files of a backup: `backup.json` with everything but messages, and a file for each queue that holds some.
+"""The file format of a backup: `backup.json` with the metadata, and one file per non-empty queue.
 
-A queue's file is a run of chunks, each what one read gave, with the checksum of what it says about itself and of its
-content:
+A queue's file is a sequence of chunks. Each holds the result of one read, with a checksum over its header and content:
 
-| bytes | |
+| bytes | field |
 |---|---|
 | 4 | `TQB1` |
-| 4, 4, 4 | messages; size of their records; size as they stand here, compressed with zlib |
-| 8, 8 | offset in the queue at which the chunk begins; at which the next one does |
-| 4 | CRC32 of all of this and of the content |
-| n | the records, as brokers store them (`trimq.message.record`) |
+| 4, 4, 4 | number of messages; size of their records; size after zlib compression |
+| 8, 8 | queue offset at which this chunk starts; at which the next one starts |
+| 4 | CRC32 of the fields above and the content |
+| n | the compressed records, in the brokers' format (`trimq.message.record`) |
 
-So an interrupted run goes on at the last whole chunk, and a damaged byte is noticed. `backup.json` is written when the
-backup begins, and again with `finished` when every queue has reached its end. Delayed messages have a file of such
-chunks for each broker, which is whole before there is a `backup.json`. So is `accounts.json`, which holds secrets.
+So an interrupted run resumes after the last complete chunk, and corruption is detected. `backup.json` is written when
+the backup starts, and again with `finished` when every queue has been saved. Delayed messages are saved in one file of
+such chunks per broker. These files and `accounts.json`, which contains secrets, are complete before `backup.json` is
+first written.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from trimq.backup.catalog import ACCOUNTS, CUTS, SCHEDULES, SUBSCRIPTIONS, SavedCatalog
+from trimq.admin.plural import plural
+from trimq.backup.catalog import ACCOUNTS, SAVEPOINTS, SCHEDULES, SUBSCRIPTIONS, SavedCatalog
 from trimq.backup.cluster import BrokerLayout, QueueSpan
 from trimq.errors import BadInput, BadRequest, RecordError
 from trimq.message.record import unpack_record
@@ -59,40 +60,40 @@ _HEAD = Struct(">4sIIIqq")
 _CRC = Struct(">I")
 _MAGIC = b"TQB1"
 CHUNK_BYTES_MAX = 256 << 20
-"""No chunk is larger: a length above it is a damaged one."""
-DAMAGED = "take the backup again, or restore without its topic (-t names the others)"
+"""The maximum chunk size. A larger length field indicates corruption."""
+DAMAGED = "make a new backup, or restore only the other topics with -t"
 
 
 class Manifest(msgspec.Struct, frozen=True, kw_only=True):
-    """What `backup.json` says."""
+    """The contents of `backup.json`."""
 
     format: int = FORMAT
     begun: str
-    """When the cut was made: the messages that there were then belong to the backup (UTC)."""
+    """The time of the snapshot (UTC). The backup contains the messages that existed then."""
     finished: str = ""
     only: list[str] = []
-    """The topics that were asked for; none: all."""
+    """The topics that were requested, or empty for all."""
     brokers: dict[str, BrokerLayout]
     queues: list[QueueSpan]
     waiting: int = 0
-    """Messages that waited for their time and are not in the backup."""
+    """The number of delayed messages that are not in the backup."""
     undecided: int = 0
-    """Open transactions; they are not in it either."""
+    """The number of open transactions, which are not in the backup either."""
     delayed: dict[str, int] = {}
-    """Broker → messages that waited for their time and are in it."""
+    """Broker → number of delayed messages in the backup."""
     expired: dict[str, int] = {}
-    """Queue → offsets that had no message any more when they were read."""
+    """Queue → number of offsets whose message no longer existed when it was read."""
     outdated: int = 0
-    """Of these, how many are no loss: compacted away, or past their time to live. Retention took the others."""
+    """How many of `expired` were compacted away or past their time to live. Retention deleted the rest."""
     catalog: SavedCatalog | None = None
-    """None in a backup of an earlier version, which also restores a backup with it, and ignores it."""
+    """None in backups from older versions, which ignore this field when they restore."""
     accounts: int | None = None
-    """How many `accounts.json` holds; None: they were not asked for."""
+    """The number of accounts in `accounts.json`, or None if accounts were not requested."""
 
     @property
     def left_out(self) -> set[str]:
-        """The parts of a cluster that it does not have."""
-        parts = {SUBSCRIPTIONS, SCHEDULES, CUTS} if self.catalog is None else set(self.catalog.left_out)
+        """The kinds of cluster metadata that the backup does not include."""
+        parts = {SUBSCRIPTIONS, SCHEDULES, SAVEPOINTS} if self.catalog is None else set(self.catalog.left_out)
         return parts | {ACCOUNTS} if self.accounts is None else parts
 
     @property
@@ -102,7 +103,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
-    """Neighbouring messages of one queue."""
+    """Consecutive messages of one queue."""
 
     first: int
     next: int
@@ -111,7 +112,7 @@ class Chunk:
 
 
 def load(folder: Path) -> Manifest | None:
-    """None when there is no backup in the folder."""
+    """Read a backup's manifest, or return None if the folder has no backup."""
     try:
         raw = (folder / "backup.json").read_bytes()
     except FileNotFoundError:
@@ -119,11 +120,14 @@ def load(folder: Path) -> Manifest | None:
     try:
         found = msgspec.json.decode(raw, type=Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise BadInput(f"{folder / 'backup.json'} cannot be read: {error}", advice=DAMAGED) from None
+        raise BadInput(f"cannot read {folder / 'backup.json'}: {error}", advice=DAMAGED) from None
     if found.format > FORMAT:
-        raise BadInput(f"{folder} has format {found.format}, this version reads {FORMAT}", advice="take a newer trimq")
+        raise BadInput(
+            f"{folder} has backup format {found.format}, but this version supports up to {FORMAT}",
+            advice="upgrade trimq",
+        )
     if not _is_consistent(found):
-        raise BadInput(f"{folder / 'backup.json'} is damaged: its queues and brokers do not match", advice=DAMAGED)
+        raise BadInput(f"{folder / 'backup.json'} is corrupt: its queues and brokers do not match", advice=DAMAGED)
     return found
 
 
@@ -140,7 +144,7 @@ def _is_consistent(manifest: Manifest) -> bool:
 
 
 def store(folder: Path, manifest: Manifest) -> None:
-    """Durable when it returns; never half of it, and never before the files that it speaks of."""
+    """Write the manifest atomically and durably, after syncing the files that it refers to."""
     for each in folder.rglob("*"):
         _sync(each)
     path = folder / "backup.json.new"
@@ -153,7 +157,7 @@ def store(folder: Path, manifest: Manifest) -> None:
 
 
 def store_accounts(folder: Path, accounts: Sequence[CatalogEntry]) -> None:
-    """Only its owner may read the file."""
+    """Write the accounts to a file that only its owner can read."""
     path = folder / ACCOUNTS_FILE
     path.unlink(missing_ok=True)
     with open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
@@ -161,14 +165,16 @@ def store_accounts(folder: Path, accounts: Sequence[CatalogEntry]) -> None:
 
 
 def load_accounts(folder: Path, manifest: Manifest) -> list[CatalogEntry]:
-    """Raises `BadInput` if the file is missing or damaged."""
+    """Read a backup's accounts. Raises `BadInput` if the file is missing or corrupt."""
     path = folder / ACCOUNTS_FILE
     try:
         accounts = msgspec.json.decode(path.read_bytes(), type=list[CatalogEntry])
     except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise BadInput(f"{path} cannot be read: {error}", advice="take the backup again") from None
+        raise BadInput(f"cannot read {path}: {error}", advice="make a new backup") from None
     if len(accounts) != manifest.accounts:
-        raise BadInput(f"{path} has {len(accounts)} accounts of {manifest.accounts}", advice="take the backup again")
+        raise BadInput(
+            f"{path} has {plural(len(accounts), 'account')}, expected {manifest.accounts}", advice="make a new backup"
+        )
     return accounts
 
 
@@ -181,15 +187,15 @@ def _sync(path: Path) -> None:
 
 
 def queue_file(folder: Path, span: QueueSpan) -> Path:
-    """Where a queue's messages stand."""
+    """Return the path of the file with a queue's messages."""
     parts = [quote(part, safe="%|") for part in (span.broker, span.topic)]
     if set(parts) & {"", ".", ".."}:
-        raise BadRequest(f"{span.topic!r} at {span.broker!r} is no name of a topic and a broker")
+        raise BadRequest(f"invalid topic or broker name: {span.topic!r} at {span.broker!r}")
     return folder.joinpath("messages", *parts, f"{span.queue}.trimq")
 
 
 def delayed_file(folder: Path, broker: str) -> Path:
-    """Where the messages stand that waited for their time at a broker."""
+    """Return the path of the file with a broker's delayed messages."""
     return folder / "delayed" / f"{quote(broker, safe='')}.trimq"
 
 
@@ -200,7 +206,7 @@ def write_chunk(file: BinaryIO, chunk: Chunk) -> None:
 
 
 def read_chunks(path: Path, *, ordered: bool = False) -> Iterator[Chunk]:
-    """All chunks of a file; none when there is no file. Raises `BadInput` at the first damaged one.
+    """Yield the chunks of a file, if it exists. Raises `BadInput` at the first corrupt chunk.
 
     `ordered` also validates the offsets of the records, which ascend in a queue's file but not among delayed messages.
     """
@@ -227,7 +233,7 @@ def _read_chunk(file: BinaryIO, path: Path, *, ordered: bool) -> Chunk | None:
                     chunk = Chunk(first, following, messages, _inflate(packed, size))
                     if _matches_header(chunk, ordered=ordered):
                         return chunk
-    raise BadInput(f"{path} is damaged, or ends in the middle, at byte {at}", advice=DAMAGED)
+    raise BadInput(f"{path} is corrupt or truncated at byte {at}", advice=DAMAGED)
 
 
 def _inflate(packed: bytes, size: int) -> bytes:
@@ -235,7 +241,7 @@ def _inflate(packed: bytes, size: int) -> bytes:
     inflater = zlib.decompressobj()
     records = inflater.decompress(packed, size + 1)
     if len(records) != size or not inflater.eof or inflater.unused_data:
-        raise zlib.error(f"not a stream of {size} bytes")
+        raise zlib.error(f"expected a stream of {size} bytes")
     return records
 
 
@@ -251,7 +257,7 @@ def _matches_header(chunk: Chunk, *, ordered: bool) -> bool:
 
 
 def resume(path: Path, first: int) -> tuple[int, int]:
-    """The offset at which an interrupted run goes on, and the messages that are there; cuts off half a chunk."""
+    """Truncate a file after its last valid chunk. Returns the offset to resume at and the number of messages saved."""
     at, messages, size = first, 0, 0
     try:
         file = path.open("r+b")

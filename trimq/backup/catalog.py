@@ -1,7 +1,7 @@
-"""The part of a backup that only trimq has: the catalog, cron schedules and cuts.
+"""The trimq-specific part of a backup: the catalog, cron schedules and savepoints.
 
-Brokers that lack a request (Apache's, or an older trimq) are skipped. Every function that may skip something notes
-that in a set, `left_out`, which the commands print.
+Brokers that do not support a request (Apache RocketMQ or an older trimq) are skipped. Every function that may skip
+something records it in the set `left_out`, which the commands print.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from trimq.admin.catalog import catalog_at, merge_at
 from trimq.admin.history import (
     Schedule,
     StoredSchedule,
-    cut_places,
-    cuts_at,
     get_schedule,
     put_schedule,
-    restore_cut,
+    restore_savepoint,
+    savepoint_places,
+    savepoints_at,
     schedules_at,
 )
 from trimq.admin.replica_groups import is_trimq, is_unsupported
@@ -36,15 +36,15 @@ from trimq.wire.body.history import CutRow, RestoredCut
 
 __all__ = [
     "ACCOUNTS",
-    "CUTS",
+    "SAVEPOINTS",
     "SCHEDULES",
     "SUBSCRIPTIONS",
     "SavedCatalog",
-    "SavedCut",
     "SavedSchedule",
+    "SavepointRecord",
     "put_accounts",
-    "put_cut",
     "put_entries",
+    "put_savepoint",
     "put_schedules",
     "read_accounts",
     "read_entries",
@@ -53,13 +53,13 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-ACCOUNTS, SUBSCRIPTIONS, SCHEDULES, CUTS = "accounts", "subscriptions", "schedules", "cuts"
-"""What can be left out."""
+ACCOUNTS, SUBSCRIPTIONS, SCHEDULES, SAVEPOINTS = "accounts", "subscriptions", "schedules", "cuts"
+"""The possible members of `left_out`."""
 
 
 class SavedSchedule(msgspec.Struct, frozen=True, kw_only=True):
     broker: str
-    """The replica group that keeps it; `LOGICAL_GROUP` if its topic has logical queues."""
+    """The replica group that stores the schedule, or `LOGICAL_GROUP` if its topic has logical queues."""
     topic: str
     name: str
     cron: str
@@ -69,12 +69,12 @@ class SavedSchedule(msgspec.Struct, frozen=True, kw_only=True):
     body: bytes
 
 
-class SavedCut(msgspec.Struct, frozen=True, kw_only=True):
+class SavepointRecord(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     token: int
     at_ms: int
     ends: list[tuple[str, str, int, int]]
-    """Topic, broker name, queue, offset. Other queues were empty."""
+    """(topic, broker name, queue, offset) for each queue that was not empty."""
 
     @property
     def offsets(self) -> dict[trimq.Queue, int]:
@@ -83,19 +83,21 @@ class SavedCut(msgspec.Struct, frozen=True, kw_only=True):
 
 class SavedCatalog(msgspec.Struct, frozen=True, kw_only=True):
     entries: list[CatalogEntry] = []
-    """Without accounts, which have a file of their own, and topic kinds, which come with the topics."""
+    """All entries except accounts, which have their own file, and topic kinds, which are saved with the topics."""
     schedules: list[SavedSchedule] = []
-    cuts: list[SavedCut] = []
+    cuts: list[SavepointRecord] = []
+    """The savepoints, under their name in the file format."""
     left_out: list[str] = []
 
     def restricted(self, topics: Collection[str], groups: Collection[str]) -> SavedCatalog:
-        """The part that concerns these topics and consumer groups."""
+        """Return the part of the catalog that concerns these topics and consumer groups."""
         entries = [each for each in self.entries if each.name in groups]
         return SavedCatalog(
             entries=[each for each in entries if not each.topic or "*" in each.topic or each.topic in topics],
             schedules=[each for each in self.schedules if each.topic in topics],
             cuts=[
-                msgspec.structs.replace(cut, ends=[row for row in cut.ends if row[0] in topics]) for cut in self.cuts
+                msgspec.structs.replace(savepoint, ends=[row for row in savepoint.ends if row[0] in topics])
+                for savepoint in self.cuts
             ],
             left_out=self.left_out,
         )
@@ -105,19 +107,19 @@ class SavedCatalog(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def read_saved(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> SavedCatalog:
-    """What belongs to the topics and consumer groups of these brokers. Call it before the queues' ends are read."""
+    """Read the catalog for these brokers' topics and consumer groups. Call this before reading the end offsets."""
     left_out: set[str] = set()
     groups = sorted(brokers.keys() - {LOGICAL_GROUP})
     topics = {topic for broker in brokers.values() for topic in broker.topics}
     logical = brokers[LOGICAL_GROUP].topics if LOGICAL_GROUP in brokers else ()
     entries = await read_entries(mq, brokers, left_out)
     schedules = [each for group in groups for each in await _read_schedules(mq, group, topics, logical, left_out)]
-    cuts = await _read_cuts(mq, groups, topics)
-    return SavedCatalog(entries=entries, schedules=schedules, cuts=cuts, left_out=sorted(left_out))
+    savepoints = await _read_savepoints(mq, groups, topics)
+    return SavedCatalog(entries=entries, schedules=schedules, cuts=savepoints, left_out=sorted(left_out))
 
 
 async def read_entries(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], left_out: set[str]) -> list[CatalogEntry]:
-    """The catalog's entries for the topics and consumer groups of these brokers."""
+    """Return the catalog entries for these brokers' topics and consumer groups."""
     entries: list[CatalogEntry] = []
     for group in sorted(brokers.keys() - {LOGICAL_GROUP}):
         found = await catalog_at(mq.admin.session, group)
@@ -144,34 +146,34 @@ async def _read_schedules(
     return [each for part in found or () for each in part]
 
 
-async def _read_cuts(mq: trimq.Client, groups: Sequence[str], topics: Collection[str]) -> list[SavedCut]:
+async def _read_savepoints(mq: trimq.Client, groups: Sequence[str], topics: Collection[str]) -> list[SavepointRecord]:
     parts: dict[tuple[str, int], dict[str, CutRow]] = {}
     for group in groups:
-        for row in await if_supported(cuts_at(mq.admin.session, group)) or ():
+        for row in await if_supported(savepoints_at(mq.admin.session, group)) or ():
             parts.setdefault((row.name, row.token), {})[group] = row
-    cuts = []
+    savepoints = []
     for (name, token), rows in sorted(parts.items()):
         first = next(iter(rows.values()))
         if any(group in groups and group not in rows for group in first.groups):
-            log.warning("the cut %s is incomplete, and is left out", name)
+            log.warning("skipping savepoint %s, which is incomplete", name)
             continue
         ends: dict[tuple[str, str, int], int] = {}
         for group in rows:
-            for topic, broker, queue, offset in (await cut_places(mq.admin.session, group, name)).offsets:
-                if topic in topics:  # each replica group that a logical queue was in reports it
+            for topic, broker, queue, offset in (await savepoint_places(mq.admin.session, group, name)).offsets:
+                if topic in topics:  # every past owner of a logical queue reports it
                     ends[topic, broker, queue] = max(offset, ends.get((topic, broker, queue), 0))
         listed_ends = [(*queue, offset) for queue, offset in sorted(ends.items())]
-        cuts.append(SavedCut(name=name, token=token, at_ms=first.atMs, ends=listed_ends))
-    return cuts
+        savepoints.append(SavepointRecord(name=name, token=token, at_ms=first.atMs, ends=listed_ends))
+    return savepoints
 
 
 async def read_accounts(mq: trimq.Client, groups: Collection[str]) -> list[CatalogEntry]:
-    """All accounts with their secrets. Raises `Denied` unless the client has logged in as an admin."""
+    """Return all accounts with their secrets. Raises `Denied` unless the client is logged in as an admin."""
     entries: list[CatalogEntry] = []
     for group in sorted(groups):
         found = await catalog_at(mq.admin.session, group, challenge=f"{mq.instance.rng.getrandbits(128):x}")
         if found is None:
-            raise BadRequest(f"{group} does not hand out its accounts", advice="upgrade it, or leave --accounts out")
+            raise BadRequest(f"{group} does not support exporting accounts", advice="upgrade it, or omit --accounts")
         entries += found
     return [each for each in combine(entries) if each.kind == ACCOUNT]
 
@@ -182,7 +184,7 @@ async def read_accounts(mq: trimq.Client, groups: Collection[str]) -> list[Catal
 async def put_entries(
     mq: trimq.Client, entries: Sequence[CatalogEntry], brokers: Collection[str], left_out: set[str]
 ) -> None:
-    """Merge them into the replica groups behind these broker names. Their topics must exist by now."""
+    """Merge entries into the replica groups for these broker names. The entries' topics must already exist."""
     for group in sorted({group for name in brokers for group in await replica_groups_of(mq, name)}) if entries else ():
         merged = await merge_at(mq.admin.session, group, entries, restore=True)
         if merged is None and any(each.topic for each in entries):
@@ -192,7 +194,7 @@ async def put_entries(
 async def put_schedules(
     mq: trimq.Client, schedules: Sequence[SavedSchedule], pairs: Mapping[str, str], left_out: set[str]
 ) -> int:
-    """Declare those that the cluster does not have. Returns how many of them it has now."""
+    """Create the schedules that the cluster is missing, and return how many of `schedules` it now has."""
     known: set[tuple[str, str]] = set()
     for group in await replica_groups_of(mq, LOGICAL_GROUP) if schedules else ():
         known |= {(it.topic, it.name) for it in await if_supported(schedules_at(mq.admin.session, group)) or ()}
@@ -208,22 +210,28 @@ async def put_schedules(
     return count
 
 
-async def put_cut(
-    mq: trimq.Client, cut: SavedCut, ends: Mapping[trimq.Queue, int], topics: Collection[str], left_out: set[str]
+async def put_savepoint(
+    mq: trimq.Client,
+    savepoint: SavepointRecord,
+    ends: Mapping[trimq.Queue, int],
+    topics: Collection[str],
+    left_out: set[str],
 ) -> bool:
-    """Create a cut in every replica group, with these ends for the queues of `topics`. Returns whether it exists."""
+    """Create a savepoint in every replica group with these end offsets for `topics`. Returns whether it succeeded."""
     groups = await replica_groups_of(mq, LOGICAL_GROUP)
-    row = CutRow(name=cut.name, token=cut.token, atMs=cut.at_ms, groups=groups)
+    row = CutRow(name=savepoint.name, token=savepoint.token, atMs=savepoint.at_ms, groups=groups)
     for group in groups:
         own = [(q.topic, q.id, end) for q, end in sorted(ends.items()) if end and q.group in (group, LOGICAL_GROUP)]
-        if not await _put(restore_cut(mq.admin.session, group, RestoredCut(cut=row, topics=sorted(topics), ends=own))):
-            left_out.add(CUTS)
+        if not await _put(
+            restore_savepoint(mq.admin.session, group, RestoredCut(cut=row, topics=sorted(topics), ends=own))
+        ):
+            left_out.add(SAVEPOINTS)
             return False
     return True
 
 
 async def _put(change: Awaitable[None]) -> bool:
-    """False if the broker cannot have it; the messages have been copied, and the rest should be too."""
+    """Apply a change, or return False if the broker rejects it, so that the rest of the copy can continue."""
     try:
         await change
     except BadRequest as error:
@@ -237,15 +245,17 @@ async def _put(change: Awaitable[None]) -> bool:
 
 
 async def put_accounts(mq: trimq.Client, accounts: Sequence[CatalogEntry]) -> list[str]:
-    """Add those that the cluster lacks. Returns the names of those that it has deleted since, which stay deleted.
+    """Add the accounts that the cluster is missing.
 
-    In a cluster without accounts the client goes on as one of the restored admins.
+    Accounts that the cluster has deleted since the backup stay deleted, and their names are returned. If the cluster
+    had no accounts, the client logs in as one of the restored admins.
     """
     groups = await replica_groups_of(mq, LOGICAL_GROUP) if accounts else []
     catalogs = [await catalog_at(mq.admin.session, group) for group in groups]
     if None in catalogs:
         raise BadRequest(
-            f"{groups[catalogs.index(None)]} takes no accounts from a backup", advice="upgrade it, or use account apply"
+            f"{groups[catalogs.index(None)]} does not support restoring accounts",
+            advice="upgrade it, or use trimq account apply",
         )
     present = [entry for catalog in catalogs for entry in catalog or () if entry.kind == ACCOUNT]
     wanted = combine([*accounts, *(entry for entry in present if entry.value is None)])

@@ -1,7 +1,8 @@
-"""What a cluster has beside its messages: topics, consumer groups, and where each group stands.
+"""A cluster's metadata: topics, consumer groups and their offsets.
 
-A broker name has topics, groups and offsets of its own, so they are kept by broker name. Logical queues are kept
-under their own, `LOGICAL_GROUP`, wherever they are: another cluster spreads them over the groups that it has.
+Each broker name has its own topics, consumer groups and offsets, so they are stored by broker name. Logical queues are
+stored under the pseudo name `LOGICAL_GROUP` regardless of their owner, because the destination spreads them over its
+own replica groups.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 AT_ONCE = 32
-"""Requests under way at a time."""
+"""The maximum number of concurrent requests."""
 WRITABLE = 6
 _LIMITS = (KEEP_TIME, KEEP_BYTES)
 GroupQueue = tuple[str, trimq.Queue]
@@ -59,11 +60,11 @@ GroupQueue = tuple[str, trimq.Queue]
 
 
 class BrokerLayout(msgspec.Struct, frozen=True, kw_only=True):
-    """One broker name, without its messages."""
+    """The metadata of one broker name."""
 
     cluster: str
     topics: dict[str, TopicConfig] = {}
-    groups: dict[str, dict[str, Any]] = {}  # Any: a newer broker's settings go back to it as they were
+    groups: dict[str, dict[str, Any]] = {}  # Any: settings of newer brokers are written back unchanged
     """Consumer group → its settings."""
     offsets: dict[str, dict[str, dict[int, int]]] = {}
     """Consumer group → topic → queue → offset."""
@@ -73,7 +74,7 @@ class BrokerLayout(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class QueueSpan(msgspec.Struct, frozen=True, order=True):
-    """The messages of one queue."""
+    """The offset range of one queue."""
 
     topic: str
     broker: str
@@ -91,7 +92,7 @@ class QueueSpan(msgspec.Struct, frozen=True, order=True):
 
 
 async def replica_groups(mq: trimq.Client, topics: Collection[str] = ()) -> Sequence[ClusterGroup]:
-    """The running replica groups. Raises `NoRoute` if one is down; with `topics`, only if it had one of them."""
+    """Return the running replica groups. Raises `NoRoute` if one is down (with `topics`, one that had any of them)."""
     cluster = await mq.admin.cluster()
     if not cluster.missing:
         return cluster.groups
@@ -99,11 +100,11 @@ async def replica_groups(mq: trimq.Client, topics: Collection[str] = ()) -> Sequ
         raise group_is_down(*(group.name for group in cluster.missing))
     for topic in topics:
         await mq.instance.namesrv.require_all(topic)
-    return (await mq.admin.cluster()).groups  # a group that has returned meanwhile passed the check
+    return (await mq.admin.cluster()).groups  # a replica group that came back in the meantime passed the check
 
 
 async def describe(mq: trimq.Client, only: Collection[str] = ()) -> dict[str, BrokerLayout]:
-    """All broker names of a cluster; `only`: nothing but these topics, and the groups that read them."""
+    """Return the metadata of every broker name. `only` limits it to these topics and the groups that read them."""
     groups = await replica_groups(mq, only)
     logical = {
         topic
@@ -122,12 +123,15 @@ async def describe(mq: trimq.Client, only: Collection[str] = ()) -> dict[str, Br
 async def _logical(
     mq: trimq.Client, brokers: Mapping[str, BrokerLayout], before: Mapping[str, Placement]
 ) -> BrokerLayout:
-    """The logical queues, with the offsets that it takes out of `brokers`. A move meanwhile would have hidden some."""
+    """Build the layout of the logical queues, moving their offsets out of `brokers`.
+
+    Raises `NoRoute` if a queue has moved since `before`, because some offsets may then have been missed.
+    """
     found = BrokerLayout(cluster=next(iter(brokers.values())).cluster)
     for topic, placement in before.items():
         last, now = ([chain[-1] for chain in each.chains.values()] for each in (placement, await _placement(mq, topic)))
-        if not last or last != now or any(piece.logicOffset < 0 for piece in now):
-            raise NoRoute(f"queues of {topic} are being moved", advice="run the command again in a moment")
+        if not last or last != now or any(item.logicOffset < 0 for item in now):
+            raise NoRoute(f"queues of {topic} are being moved", advice="try again shortly")
         config = placement.configs[last[0].bname]
         found.topics[topic] = msgspec.structs.replace(
             config, readQueueNums=len(last), writeQueueNums=len(last), mappingDetail=UNSET
@@ -146,12 +150,12 @@ async def _placement(mq: trimq.Client, topic: str) -> Placement:
 
 
 async def replica_groups_of(mq: trimq.Client, name: str) -> list[str]:
-    """The replica groups that a broker name stands for."""
+    """Return the replica groups for a broker name, which for `LOGICAL_GROUP` is all of them."""
     return [group.name for group in (await mq.admin.cluster()).groups] if name == LOGICAL_GROUP else [name]
 
 
 async def _describe_broker(session: Session, name: str, cluster: str, only: Collection[str]) -> BrokerLayout:
-    """Offsets first: what is counted of the queues afterwards includes every message that they have passed."""
+    """Read one broker's metadata. Offsets are read first, so that they never exceed queue ends that are read later."""
     stats = await all_progress_at(session, name)
     offsets: dict[str, dict[str, dict[int, int]]] = {}
     for group, listed in stats.items():
@@ -188,12 +192,12 @@ def _is_internal(topic: str) -> bool:
 
 
 def belongs_to(topic: str, only: Collection[str]) -> bool:
-    """Whether a topic is wanted: none is named, or this one is, or the one whose pop retries it holds."""
+    """Return whether `only` is empty, or includes the topic or the topic whose pop retries it holds."""
     return not only or topic in only or topic.partition("+")[2] in only
 
 
 async def spans(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> list[QueueSpan]:
-    """What each readable queue of these topics holds now."""
+    """Return the current offset range of each readable queue of these brokers' topics."""
 
     async def one(place: tuple[str, str]) -> list[QueueSpan]:
         name, topic = place
@@ -202,7 +206,9 @@ async def spans(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> list[Q
             queues = [trimq.Queue(topic, name, number) for number in range(count)]
             return [QueueSpan(topic, name, q.id, await api.first_offset(q), await api.end_offset(q)) for q in queues]
         if (table := await queue_offsets(mq.admin.session, topic, name)) is None:
-            raise NoRoute(f"{name} does not know the topic {topic}", advice="it was deleted meanwhile")
+            raise NoRoute(
+                f"topic {topic} does not exist on {name}", advice="it was deleted while the command was running"
+            )
         return [QueueSpan(topic, name, queue.queueId, at.minOffset, at.maxOffset) for queue, at in table.items()]
 
     places = [(name, topic) for name, broker in brokers.items() for topic in broker.topics]
@@ -210,7 +216,7 @@ async def spans(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]) -> list[Q
 
 
 async def define(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
-    """Make the topics and consumer groups that a broker does not have; topics can be written until `restrict`."""
+    """Create the topics and consumer groups that a broker is missing. The topics stay writable until `restrict`."""
     session = mq.admin.session
     if name == LOGICAL_GROUP:
         await _define_logical(mq, broker)
@@ -225,7 +231,7 @@ async def define(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
         return there is None or there.perm != WRITABLE or there.writeQueueNums < config.writeQueueNums
 
     if there := next((table[each] for each in broker.topics if each in table), None):
-        # Changes nothing, but goes through the log: after it, all that an interrupted copy sent can be read.
+        # A no-op write acts as a barrier: afterwards, everything sent by an interrupted copy is readable.
         await _put_topic(session, name, there, there.perm)
     await side_by_side(topic, [config for config in broker.topics.values() if lacks(config)], most=AT_ONCE)
     known = await group_table(session, name)
@@ -237,8 +243,8 @@ async def _define_logical(mq: trimq.Client, broker: BrokerLayout) -> None:
     groups = await replica_groups_of(mq, LOGICAL_GROUP)
     if not all([await is_trimq(mq.admin.session, group) for group in groups]):
         raise BadRequest(
-            f"topics with logical queues go to trimq brokers only: {', '.join(broker.topics)}",
-            advice="name the other topics with --topic",
+            f"topics with logical queues can only be copied to trimq brokers: {', '.join(broker.topics)}",
+            advice="select the other topics with --topic",
         )
     for topic, config in broker.topics.items():
         placement = await _placement(mq, topic)
@@ -254,7 +260,7 @@ async def _define_logical(mq: trimq.Client, broker: BrokerLayout) -> None:
 
 
 async def _by_group(mq: trimq.Client, config: TopicConfig) -> dict[str, TopicConfig]:
-    """These settings of a topic with logical queues, with the physical queues that each of its groups has."""
+    """Return a logical topic's settings for each of its replica groups, with that group's physical queue counts."""
     return {
         group: msgspec.structs.replace(config, readQueueNums=own.readQueueNums, writeQueueNums=own.writeQueueNums)
         for group, own in (await _placement(mq, config.topicName)).configs.items()
@@ -262,11 +268,13 @@ async def _by_group(mq: trimq.Client, config: TopicConfig) -> dict[str, TopicCon
 
 
 async def restrict(mq: trimq.Client, name: str, broker: BrokerLayout) -> None:
-    """Give topics the permission and the limits that they had, which would have been in the way of the copy."""
+    """Restore the topics' original permissions and retention limits, which would have interfered with the copy."""
     for config in broker.topics.values():
         limited = any(config.attributes.get(key, "-1") != "-1" for key in _LIMITS)
         if limited and name != LOGICAL_GROUP and not await is_trimq(mq.admin.session, name):
-            log.warning("%s is no trimq broker: %s has no limits of its own there", name, config.topicName)
+            log.warning(
+                "%s is not a trimq broker: the retention limits of %s are not applied there", name, config.topicName
+            )
             limited = False
         if config.perm != WRITABLE or limited:
             for group, own in (await _by_group(mq, config) if name == LOGICAL_GROUP else {name: config}).items():
@@ -281,7 +289,7 @@ async def _put_topic(session: Session, broker: str, config: TopicConfig, perm: i
 async def set_offsets(
     mq: trimq.Client, offsets: Mapping[GroupQueue, int], may_rewind: Callable[[GroupQueue, int], bool]
 ) -> set[GroupQueue]:
-    """Commit these offsets, except where the group is further ahead. Returns the exceptions.
+    """Commit these offsets, except where the consumer group is further ahead. Returns the skipped keys.
 
     A higher offset is overwritten only if `may_rewind` is true for it.
     """
@@ -295,7 +303,7 @@ async def set_offsets(
         rewinds = current is not None and current > offsets[key]
         if rewinds and not may_rewind(key, current or 0):
             ahead.add(key)
-        else:  # without set_back, the broker keeps a higher offset that a consumer commits meanwhile
+        else:  # without set_back, the broker keeps a higher offset that a consumer commits concurrently
             await api.commit(group, queue, offsets[key], set_back=rewinds)
 
     await side_by_side(one, list(offsets), most=AT_ONCE)
@@ -303,5 +311,5 @@ async def set_offsets(
 
 
 async def has_members(mq: trimq.Client, group: str, broker: str) -> bool:
-    """Whether a consumer group has consumers that are registered with a broker."""
+    """Return whether a consumer group has members that are connected to a broker."""
     return any([await connected(mq.admin.session, group, name) for name in await replica_groups_of(mq, broker)])

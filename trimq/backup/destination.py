@@ -1,7 +1,7 @@
-"""Where the queues of a source are in the cluster that a restore or a mirror fills.
+"""The mapping from source queues to queues in the destination cluster of a restore or mirror.
 
-Broker names are paired. Topics keep their names, except the retry topics of pop consumers: trimq calls them
-`%RETRY%group+topic`, while Apache's brokers and earlier versions of trimq read only `%RETRY%group_topic`.
+Broker names are paired. Topics keep their names, except for the retry topics of pop consumers: trimq calls them
+`%RETRY%group+topic`, while Apache RocketMQ and earlier versions of trimq read only `%RETRY%group_topic`.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ __all__ = ["Destination", "pair"]
 
 
 def pair(source: Sequence[str], there: Sequence[str], chosen: Mapping[str, str]) -> dict[str, str]:
-    """Which broker takes over from which: as `chosen`, else the one of the same name, else in the order of names.
+    """Map each source broker to a destination broker: as in `chosen`, else by equal name, else in name order.
 
-    Raises `BadRequest` where that leaves one over.
+    Raises `BadRequest` if a source broker is left without its own destination.
     """
     if LOGICAL_GROUP in source:
         return {**pair([name for name in source if name != LOGICAL_GROUP], there, chosen), LOGICAL_GROUP: LOGICAL_GROUP}
@@ -37,11 +37,14 @@ def pair(source: Sequence[str], there: Sequence[str], chosen: Mapping[str, str])
     takers = [pairs.get(name) for name in source]
     left = [name for name in sorted(source) if pairs.get(name) not in there or takers.count(pairs[name]) > 1]
     if left:
-        advice = "say which does, one for each: --broker OLD=NEW"
+        advice = "map each one with --broker OLD=NEW"
         if len(there) < len(source):
-            advice = f"replica groups cannot be merged, so {len(source)} are needed: add some with trimq broker create"
+            advice = (
+                f"replica groups cannot be merged, so the destination needs {len(source)}: add more with trimq broker "
+                "create"
+            )
         raise BadRequest(
-            f"no broker takes over from {', '.join(left)}: there are {', '.join(sorted(there)) or 'none'}",
+            f"no destination broker for {', '.join(left)}; available: {', '.join(sorted(there)) or 'none'}",
             advice=advice,
         )
     return pairs
@@ -49,21 +52,24 @@ def pair(source: Sequence[str], there: Sequence[str], chosen: Mapping[str, str])
 
 @dataclass(slots=True)
 class Destination:
-    """Filled by `plan`, which may be called again when the source has changed."""
+    """The destination cluster and its mapping. `plan` fills it in, and may be called again when the source changes."""
 
     mq: trimq.Client
     chosen: Mapping[str, str]
-    """The operator's pairs."""
+    """The broker pairs specified by the operator."""
     pairs: dict[str, str] = field(default_factory=dict)
-    """Broker name at the source → here."""
+    """Source broker name → destination broker name."""
     layouts: dict[str, BrokerLayout] = field(default_factory=dict)
-    """Broker name here → the topics and consumer groups that it needs."""
+    """Destination broker name → the topics and consumer groups that it needs."""
     subscriptions: list[CatalogEntry] = field(default_factory=list)
-    """For pop retries of a source without subscriptions: they say that the consumer group pops."""
+    """Subscriptions that mark consumer groups as pop consumers, for pop retries from a source that has none."""
     _renamed: dict[tuple[str, str], str] = field(default_factory=dict)
 
     async def plan(self, brokers: Mapping[str, BrokerLayout]) -> None:
-        """Raises `BadRequest` if a broker of the source has no counterpart, `NoRoute` if one here is down."""
+        """Compute the mapping.
+
+        Raises `BadRequest` if a source broker has no counterpart, and `NoRoute` if a destination broker is down.
+        """
         if not self.pairs.keys() >= brokers.keys():
             self.pairs = pair(sorted(brokers), [group.name for group in await replica_groups(self.mq)], self.chosen)
         self.subscriptions = []
@@ -83,12 +89,12 @@ class Destination:
         needs_groups = not has_subscriptions and await is_trimq(self.mq.admin.session, here)
         for old, (group, topic) in owners.items():
             new = retry_topic(group, topic) if has_subscriptions else pop_retry_topic(topic, group)
-            if new != old and new in topics:  # a cluster that was upgraded may have both
+            if new != old and new in topics:  # an upgraded cluster may have both
                 new = old
             self._renamed[name, old] = new
             topics[new] = replace(topics.pop(old), topicName=new)
             groups.setdefault(group, {"groupName": group})
-            # It takes a send to a retry topic only for a consumer group of that whole name.
+            # An older trimq accepts a send to a retry topic only if a consumer group of that full name exists.
             if needs_groups and (helper := group_of_retry(new)):
                 groups.setdefault(helper, {"groupName": helper, "retryQueueNums": 0})
             elif has_subscriptions and "+" not in old:
@@ -98,7 +104,7 @@ class Destination:
 
 
 def _pop_owner(topic: str, broker: BrokerLayout) -> tuple[str, str] | None:
-    """The consumer group and the topic whose pop retries a topic holds, if it does."""
+    """Return the consumer group and topic whose pop retries a topic holds, or None if it is not a pop retry topic."""
     readings = pop_retry_owners(topic, sorted(broker.offsets))
     if "+" in topic:
         return readings[0] if readings else None

@@ -1,15 +1,15 @@
-"""A running cluster into another one, until the moment of the switch.
+"""Continuous copying of a running cluster to another, until the cutover.
 
-Every queue has a task that reads on at the source and sends what comes, in its order, to the queue of the same number.
-What stands where is noted in a file: *tracks*, one a queue. An interrupted run begins at the last note and looks first
-which of the messages after it have arrived already, so nothing is copied twice.
+Each queue has a task that tails the source and sends its messages, in order, to the destination queue with the same id.
+Progress is checkpointed in a state file, with one *track* per queue. An interrupted run resumes at the last checkpoint
+and first checks which later messages have already arrived, so nothing is copied twice.
 
-Consumer groups are put where they stand at the source, every few seconds, as long as they have no members at the
-destination. Producers may move one by one: a queue then has messages of theirs between the copies. A group that could
-miss one of these is put before the first of them, and gets the copies after it again.
+Consumer offsets are synchronized every few seconds, as long as the group has no members at the destination. Producers
+may switch over one by one, so a destination queue can have their messages between the copies. A group that could miss
+one of those is positioned before the first of them, and receives the later copies again.
 
-Subscriptions follow as they appear; cuts and schedules are copied at the end. A topic that was deleted and created
-again at the source ends the run, since the offsets in the file are those of its predecessor.
+Subscriptions are copied as they appear, and savepoints and schedules at the end. The run fails if a topic is deleted
+and recreated at the source, since the offsets in the state file belong to the old topic.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ import msgspec
 
 import trimq
 from trimq.admin.waiting import Waiting
-from trimq.backup.catalog import ACCOUNTS, put_cut, put_entries, put_schedules, read_entries, read_saved
+from trimq.backup.catalog import ACCOUNTS, put_entries, put_savepoint, put_schedules, read_entries, read_saved
 from trimq.backup.cluster import (
     AT_ONCE,
     BrokerLayout,
@@ -55,32 +55,32 @@ __all__ = ["Mirror", "Mirrored", "MirroredQueue"]
 
 READ_MAX = 4096
 HOLD_S = 5.0
-"""A read waits for so long at the source while nothing comes."""
+"""The long polling timeout of reads from the source."""
 POLL_S = 5.0
-"""So often topics, groups and offsets are looked at."""
-NOTE_S = 1.0
+"""The interval between polls of topics, consumer groups and offsets."""
+CHECKPOINT_S = 1.0
 PAUSE_S = 0.5
-"""After an error of the source's."""
+"""The backoff after an error from the source."""
 
 
 class MirroredQueue(msgspec.Struct, kw_only=True):
-    """How far one queue is copied, and where its messages are at the destination."""
+    """The copy progress of one queue, and the mapping of its offsets to the destination."""
 
     source: int
     """The next offset to copy."""
     target: int
-    """The offset after the last copy."""
+    """The destination offset after the last copy."""
     runs: list[tuple[int, int]] = []
-    """(Offset at the source, offset at the destination), where the distance between the two changed."""
+    """A (source offset, destination offset) pair for each point at which the difference between the two changed."""
     foreign: int | None = None
-    """The first offset at the destination that others wrote."""
+    """The first destination offset that another producer wrote."""
     uid: int = 0
-    """The identity of the source's queue, which changes when its topic is created again; 0: it tells none."""
+    """The source queue's identity, which changes when its topic is recreated, or 0 if the broker reports none."""
     last: tuple[int, str] | None = None
-    """Offset at the source and unique id of the last message that was copied: it stands in for the identity."""
+    """The source offset and unique id of the last message copied, used when there is no `uid`."""
 
     def note(self, copied: Sequence[tuple[int, int]], following: int) -> None:
-        """These messages have arrived: their offsets here and there; `following` comes next."""
+        """Record the (source, destination) offsets of copied messages. `following` is the next offset to copy."""
         for source, target in copied:
             if target > self.target and self.foreign is None:
                 self.foreign = self.target
@@ -90,7 +90,7 @@ class MirroredQueue(msgspec.Struct, kw_only=True):
         self.source = following
 
     def place(self, offset: int) -> int:
-        """Where a consumer group goes on that stands at `offset` at the source: it misses nothing."""
+        """Translate a consumer's source offset to a destination offset at which it misses no message."""
         if offset >= self.source or not self.runs:
             found = self.target
         else:
@@ -102,44 +102,44 @@ class MirroredQueue(msgspec.Struct, kw_only=True):
 
 
 class Tracks(msgspec.Struct, kw_only=True):
-    """The file."""
+    """The contents of the state file."""
 
     queues: dict[str, MirroredQueue] = {}
     moved: set[str] = set()
-    """Groups that have had members at the destination: where they stand is their own business now."""
+    """Consumer groups that have had members at the destination. Their offsets are no longer synchronized."""
     expired: int = 0
     committed: dict[str, dict[str, int]] = {}
-    """Consumer group → queue of the destination → the last offset that the mirror committed."""
+    """Consumer group → destination queue → the last offset that the mirror committed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Mirrored:
-    """How a mirror stands."""
+    """The status of a mirror."""
 
     copied: int
-    """Messages, in this run."""
+    """The number of messages copied in this run."""
     behind: int
-    """Messages at the source that have not been copied."""
+    """The number of source messages that have not been copied yet."""
     groups: int
-    """Consumer groups that were put where they stand at the source."""
+    """The number of consumer groups whose offsets were synchronized."""
     waiting: int
-    """Messages that wait for their time at the source: they are copied when they are delivered there."""
+    """The number of delayed messages at the source. They are copied once they are delivered there."""
     undecided: int
-    """Open transactions at the source: they are copied when they are committed there."""
+    """The number of open transactions at the source. They are copied once they are committed there."""
     expired: int
-    """Messages that the source deleted before they were copied, in all runs."""
+    """The number of messages that the source deleted before they were copied, over all runs."""
     trouble: str
-    """Why the source is not being read just now."""
+    """The error that currently prevents reading from the source, if any."""
     ahead: list[str]
-    """Consumer groups that have advanced at the destination, and keep their offsets there."""
+    """Consumer groups that are further ahead at the destination, and keep their offsets there."""
     left_out: list[str]
-    """Of accounts, subscriptions, schedules and cuts: what the source does not hand out, or the destination take."""
+    """The kinds of metadata (accounts, subscriptions, schedules, savepoints) that were not copied."""
     unsettled_pops: bool = False
-    """RocketMQ may yet redeliver popped messages, which the offsets have passed: they are copied when it does."""
+    """Whether RocketMQ may still redeliver popped messages that the offsets have passed. They are copied if it does."""
 
 
 class Mirror:
-    """One run. `run` works until it is cancelled, or until nothing has come for a while."""
+    """One run of a mirror. `run` continues until it is cancelled, or until the source has been idle for a while."""
 
     def __init__(
         self,
@@ -159,7 +159,7 @@ class Mirror:
         self._topics = topics
         self._destination = Destination(target, brokers)
         self._merged: set[tuple[str, str, str]] = set()
-        """Keys of the catalog entries that the destination was given."""
+        """The keys of the catalog entries that were sent to the destination."""
         self._left_out = {ACCOUNTS}
         self._tracks = Tracks()
         self._queues: list[QueueSpan] = []
@@ -169,7 +169,7 @@ class Mirror:
         self._groups: set[str] = set()
         self._waiting = self._undecided = 0
         self._unsettled_pops = self._resumed = False
-        self._last_news = 0.0
+        self._last_activity = 0.0
         self._saving = anyio.Lock()
 
     @property
@@ -193,10 +193,13 @@ class Mirror:
         )
 
     async def run(self, report: Callable[[Mirrored], None], quiet_s: float | None = None) -> Mirrored:
-        """`report` hears every few seconds how it stands; `quiet_s`: end when nothing has come for so long."""
+        """Run the mirror, calling `report` with its status every few seconds.
+
+        With `quiet_s`, finish once no message has arrived for that many seconds.
+        """
         self._tracks = await anyio.to_thread.run_sync(self._load)
         self._resumed = bool(self._tracks.queues)
-        self._last_news = anyio.current_time()
+        self._last_activity = anyio.current_time()
         try:
             async with (
                 self._source.pull() as reader,
@@ -204,10 +207,10 @@ class Mirror:
                 open_producer(self._target.instance, OPTIONS) as producer,
                 anyio.create_task_group() as tasks,
             ):
-                tasks.start_soon(self._keep_notes)
+                tasks.start_soon(self._checkpoint_periodically)
                 while True:
                     await self._poll(reader, there, producer, tasks)
-                    quiet = anyio.current_time() - self._last_news
+                    quiet = anyio.current_time() - self._last_activity
                     if quiet_s is not None and quiet >= quiet_s and await self._finish(reader):
                         tasks.cancel_scope.cancel()
                     report(self.stands)
@@ -220,14 +223,14 @@ class Mirror:
     async def _poll(
         self, reader: trimq.PullConsumer, there: trimq.PullConsumer, producer: Producer, tasks: anyio.abc.TaskGroup
     ) -> None:
-        """Make what is new at the source, follow its queues, and put consumer groups where they stand."""
+        """Create the source's new topics and groups, start copying new queues, and synchronize consumer offsets."""
         try:
             brokers, queues = await self._survey()
             entries = await read_entries(self._source, brokers, self._left_out)
         except TrimqError as error:
             if not self._pairs:
                 raise
-            self._errors[None] = str(error)  # mostly a failover
+            self._errors[None] = str(error)  # usually a failover
             return
         self._errors.pop(None, None)
         await self._destination.plan(brokers)
@@ -235,14 +238,14 @@ class Mirror:
         if new:
             for name, broker in self._destination.layouts.items():
                 await define(self._target, name, broker)
-            self._merged.clear()  # a subscription is taken only where its topic is
+            self._merged.clear()  # a broker accepts a subscription only if it has the topic
         await self._merge([*entries, *self._destination.subscriptions])
         for span in new:
             self._followed.add(span.place)
             target = self._destination.queue(span.place)
             copier = QueueCopier(producer, target, compacted=brokers[span.broker].is_compacted(span.topic))
             tasks.start_soon(self._follow, reader, there, copier, span)
-        await self._take_over(brokers)
+        await self._sync_offsets(brokers)
 
     async def _merge(self, entries: Sequence[CatalogEntry]) -> None:
         new = [entry for entry in entries if entry.key not in self._merged]
@@ -250,10 +253,10 @@ class Mirror:
         self._merged.update(entry.key for entry in new)
 
     async def _survey(self) -> tuple[Mapping[str, BrokerLayout], list[QueueSpan]]:
-        """What the source has now; in the order in which messages move, so that none passes unseen."""
+        """Read the source's current state, in the order in which messages move, so that none is missed."""
         brokers = await describe(self._source, self._topics)
         if gone := sorted(self._pairs.keys() - brokers.keys() - {LOGICAL_GROUP}):
-            raise NoRoute(f"{', '.join(gone)} of the source is not registered any more", advice="start it again")
+            raise NoRoute(f"source broker {', '.join(gone)} is no longer registered", advice="restart it")
         waiting = [Waiting(self._source, name) for name in brokers]
         self._undecided = sum([await each.undecided() for each in waiting])
         self._waiting = sum([await each.count() for each in waiting])
@@ -262,7 +265,7 @@ class Mirror:
         return brokers, queues
 
     async def _finish(self, reader: trimq.PullConsumer) -> bool:
-        """Hand everything else over if every message that the source has now is copied."""
+        """If all of the source's messages have been copied, copy the remaining metadata and return True."""
         before = await describe(self._source, self._topics)
         catalog = await read_saved(self._source, before)
         pops = [await Waiting(self._source, name).has_unsettled_pops(reader, it.cluster) for name, it in before.items()]
@@ -274,7 +277,7 @@ class Mirror:
         copied = [(queue, track) for queue, track in tracks.items() if track.runs]
         await side_by_side(lambda each: _check_identity(reader, *each), copied, most=AT_ONCE)
         await replica_groups(self._target)
-        await self._take_over(brokers)
+        await self._sync_offsets(brokers)
         topics = {span.topic for span in queues}
         catalog = catalog.restricted(topics, {group for broker in brokers.values() for group in broker.groups})
         self._left_out.update(catalog.left_out)
@@ -282,10 +285,12 @@ class Mirror:
         await copy_request_modes(self._source, self._target, self._pairs, topics)
         if await loses_lite_positions(self._source, self._target, self._pairs, brokers):
             self._left_out.add(LITE_POSITIONS)
-        for cut in catalog.cuts:
-            ends = {self._destination.queue(q): tracks[q].place(end) for q, end in cut.offsets.items() if q in tracks}
-            await put_cut(self._target, cut, ends, topics, self._left_out)
-        await put_schedules(self._target, catalog.schedules, self._pairs, self._left_out)  # earlier, both would send
+        for savepoint in catalog.cuts:
+            ends = {
+                self._destination.queue(q): tracks[q].place(end) for q, end in savepoint.offsets.items() if q in tracks
+            }
+            await put_savepoint(self._target, savepoint, ends, topics, self._left_out)
+        await put_schedules(self._target, catalog.schedules, self._pairs, self._left_out)  # last, or both would send
         for name, broker in self._destination.layouts.items():
             await restrict(self._target, name, broker)
         return True
@@ -293,23 +298,24 @@ class Mirror:
     async def _follow(
         self, reader: trimq.PullConsumer, there: trimq.PullConsumer, copy: QueueCopier, span: QueueSpan
     ) -> None:
-        """One queue, until cancelled."""
+        """Copy one queue until cancelled."""
         target = copy.queue
         track = self._tracks.queues.get(str(span.place))
         arrived: dict[str, list[int]] = {}
         if track is None:
             _, end = await there.bounds(target)
-            # After the switch, a group's first retry at the source may follow its first at the destination.
+            # After the cutover, a group's first retry at the source may come after its first at the destination.
             if end and not (self._resumed and group_of_retry(span.topic)):
                 raise BadRequest(
-                    f"{target} has messages already", advice="mirror into a cluster without this topic, or name others"
+                    f"destination queue {target} is not empty",
+                    advice="mirror into a cluster without this topic, or select other topics",
                 )
             track = MirroredQueue(source=span.first, target=end, foreign=0 if end else None)
             self._tracks.queues[str(span.place)] = track
             await self._save()
         else:
             arrived = await ids_from(there, target, track.target)
-        wait = 0.0  # the first response tells the queue's identity
+        wait = 0.0  # the first response provides the queue's identity
         while True:
             try:
                 got = await reader.read_stored(span.place, track.source, max=READ_MAX, wait=wait, uid=track.uid)
@@ -329,16 +335,16 @@ class Mirror:
                 continue
             records = await anyio.to_thread.run_sync(unpack_records, got.body)
             copied = await _copied(copy, records, arrived)
-            # Gaps within the queue are no loss: compacted away, or past their time to live.
+            # Gaps within the queue do not count as lost: they were compacted away or past their time to live.
             missing = got.next_offset - track.source - len(records)
             self._tracks.expired += min(missing, max(0, got.first_offset - track.source))
             track.note(copied, got.next_offset)
             track.last = (records[-1].queue_offset, unique_id(records[-1])) if records else track.last
             self._copied += len(records)
-            self._last_news = anyio.current_time()
+            self._last_activity = anyio.current_time()
 
-    async def _take_over(self, brokers: Mapping[str, BrokerLayout]) -> None:
-        """Put each group that has no members at the destination where it stands at the source."""
+    async def _sync_offsets(self, brokers: Mapping[str, BrokerLayout]) -> None:
+        """Synchronize the offsets of each consumer group that has no members at the destination."""
         offsets: dict[tuple[str, trimq.Queue], int] = {}
         for name, broker in brokers.items():
             for group, topics in broker.offsets.items():
@@ -359,15 +365,15 @@ class Mirror:
         self._groups = (self._groups | {group for group, _ in offsets}) - self._ahead
 
     def _may_rewind(self, key: GroupQueue, current: int) -> bool:
-        """An offset that this mirror committed follows the source backwards too; one of a consumer does not."""
+        """Allow rewinding an offset that this mirror committed. One that a consumer committed requires `rewind`."""
         group, queue = key
         return self._rewind or self._tracks.committed.get(group, {}).get(str(queue)) == current
 
-    # Notes
+    # State file
 
-    async def _keep_notes(self) -> None:
+    async def _checkpoint_periodically(self) -> None:
         while True:
-            await anyio.sleep(NOTE_S)
+            await anyio.sleep(CHECKPOINT_S)
             await self._save()
 
     def _load(self) -> Tracks:
@@ -376,7 +382,7 @@ class Mirror:
         except FileNotFoundError:
             return Tracks()
         except msgspec.DecodeError as error:
-            raise BadInput(f"{self._file} cannot be read: {error}", advice="name another file to begin anew") from None
+            raise BadInput(f"cannot read {self._file}: {error}", advice="use another file to start over") from None
 
     async def _save(self) -> None:
         async with self._saving:
@@ -394,13 +400,13 @@ class Mirror:
 class _Recreated(BadInput):
     def __init__(self, queue: trimq.Queue) -> None:
         super().__init__(
-            f"{queue} is not the queue that was copied so far: its topic was deleted and created again",
-            advice="delete the topic at the destination too, and mirror it with another FILE",
+            f"cannot continue copying {queue}: its topic was deleted and recreated",
+            advice="delete the topic at the destination too, and mirror it with a new FILE",
         )
 
 
 async def _check_identity(reader: trimq.PullConsumer, queue: trimq.Queue, track: MirroredQueue) -> None:
-    """Raises `_Recreated` if the source's queue has another identity, or another message where the last copy was."""
+    """Raise `_Recreated` if the source queue's identity, or the message at the last copied offset, has changed."""
     offset, unique = track.last or (track.source, "")
     got = await reader.read_stored(queue, offset, max=1, wait=0, uid=track.uid)
     if got.uid and track.uid:
@@ -413,7 +419,7 @@ async def _check_identity(reader: trimq.PullConsumer, queue: trimq.Queue, track:
 
 
 async def _copied(copy: QueueCopier, records: Sequence[Record], arrived: dict[str, list[int]]) -> list[tuple[int, int]]:
-    """Send what has not arrived. Returns each message's offsets, at the source and at the destination."""
+    """Send the records that have not arrived yet. Returns each record's source and destination offsets."""
     known = [arrived.get(unique_id(record)) for record in records]
     there = [places.pop(0) if places else None for places in known]
     sent = iter(await copy.put([record for record, place in zip(records, there, strict=True) if place is None]))

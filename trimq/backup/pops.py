@@ -1,4 +1,4 @@
-"""The state of pop consumers that is not in their offsets, where one side of a mirror is Apache RocketMQ."""
+"""Pop consumer state other than offsets, for mirrors that have Apache RocketMQ on one side."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ LITE_POSITIONS = "positions in lite topics"
 async def copy_request_modes(
     source: trimq.Client, target: trimq.Client, pairs: Mapping[str, str], topics: Container[str]
 ) -> None:
-    """Copy what `mqadmin setConsumeMode` set, unless the target has a mode. Between trimq brokers the catalog does."""
+    """Copy the modes set by `mqadmin setConsumeMode`, except where the target already has one.
+
+    Between trimq brokers, the catalog carries them instead.
+    """
     for old, new in pairs.items():
         if await _both_trimq(source, target, old, new):
             continue
@@ -33,7 +36,7 @@ async def copy_request_modes(
 async def loses_lite_positions(
     source: trimq.Client, target: trimq.Client, pairs: Mapping[str, str], brokers: Mapping[str, BrokerLayout]
 ) -> bool:
-    """RocketMQ keeps an offset for each lite topic, in queues that a mirror neither reads nor writes."""
+    """Return whether lite topic offsets are lost. RocketMQ stores them in queues that a mirror does not copy."""
     for name, broker in brokers.items():
         has_lite = any(topic.attributes.get("message.type") == "LITE" for topic in broker.topics.values())
         if has_lite and not await _both_trimq(source, target, name, pairs[name]):

@@ -1,12 +1,13 @@
-"""Files into a cluster that does not have these topics yet.
+"""Restoring a backup into a cluster that does not have its topics yet.
 
-Topics, consumer groups and subscriptions are made first, messages go to queues of the same numbers, and every group is
-put where it stood. A queue's messages begin at offset 0 there, so offsets and cuts move by what had expired at the
-source. Delayed messages and schedules follow after all that, since they must not get between the others.
+Topics, consumer groups and subscriptions are created first. Messages then go to the queues with the same ids, and every
+group's offsets are restored. A restored queue starts at offset 0, so offsets and savepoints shift by the number of
+messages that had expired at the source. Delayed messages and schedules come last, so that they do not interleave with
+the others.
 
-`QueueCopier` brings stored messages into one queue, in their order; a mirror uses it too.
-Nobody else writes to that queue, so its end says how much of a copy is there: an interrupted one goes on from it, and
-what is found there is compared with what should be.
+`QueueCopier` writes stored messages to one queue in order, and is also used by the mirror. A restore is the only writer
+of that queue, so its end offset shows how much has been copied. An interrupted restore resumes from there, after
+comparing the existing messages with the backup.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ import anyio.to_thread
 import trimq
 from trimq.admin.waiting import LEVELS_TOPIC, Waiting, destination
 from trimq.backup.archive import Manifest, delayed_file, load, load_accounts, queue_file, read_chunks
-from trimq.backup.catalog import ACCOUNTS, SavedCatalog, put_accounts, put_cut, put_entries, put_schedules
+from trimq.backup.catalog import ACCOUNTS, SavedCatalog, put_accounts, put_entries, put_savepoint, put_schedules
 from trimq.backup.cluster import (
     BrokerLayout,
     QueueSpan,
@@ -55,31 +56,31 @@ __all__ = ["OPTIONS", "QueueCopier", "Restored", "body_of", "ids_from", "pair", 
 log = logging.getLogger(__name__)
 
 OPTIONS = ProducerOptions(COPY_GROUP, max_in_flight=8192)
-"""Of the producer that sends them."""
+"""The options of the producer that sends the copies."""
 PATIENCE_S = 600.0
-"""For so long the other cluster may take nothing."""
+"""The timeout for the destination to accept a batch."""
 _FIRST_STORED = FIRST_STORED.encode()
 _STAMPS_BYTES = 512
 """Space for the properties that the destination adds."""
 
 
 def unique_id(record: Record) -> str:
-    """The id that its producer gave it, else that of its place."""
+    """Return a record's producer-assigned id, or its offset id if it has none."""
     found = get(record.properties, b"UNIQ_KEY")
     return found.decode("utf-8", "replace") if found else offset_message_id(record.store_host, record.position)
 
 
 def body_of(record: Record) -> bytes:
-    """Decompressed, as consumers get it."""
+    """Return a record's decompressed body, as consumers receive it."""
     try:
         return decompress(record.body, record.sys_flag)
     except RecordError as error:  # consumers get the same bytes
-        log.warning("the body of message %r cannot be decompressed and is used as stored: %s", unique_id(record), error)
+        log.warning("cannot decompress the body of message %r, using it as stored: %s", unique_id(record), error)
         return bytes(record.body)
 
 
 def _text(properties: bytes, id: str) -> str:
-    """Requests carry properties as text, so invalid UTF-8 becomes U+FFFD, or `?` where that would be too long."""
+    """Decode properties for a request. Invalid UTF-8 becomes U+FFFD, or `?` if that would be too long."""
     with suppress(UnicodeDecodeError):
         return properties.decode()
     log.warning("message %r has invalid UTF-8 in its properties, which is replaced in the copy", id)
@@ -91,19 +92,22 @@ def _text(properties: bytes, id: str) -> str:
 
 
 def _postponed(message: trimq.Message, properties: bytes, record: Record) -> tuple[trimq.Message, bytes]:
-    """A timed message keeps its time, or is due at once if that is invalid; a delay level starts again."""
+    """Restore a message's delay.
+
+    A timer message keeps its due time, or is due immediately if that is invalid. A delay level restarts from zero.
+    """
     if record.topic == LEVELS_TOPIC.encode():
         level = record.queue_id + 1
         return replace(message, delay_level=level), append(properties, b"DELAY", b"%d" % level)
     due = get(record.properties, b"TIMER_OUT_MS") or b""
     if not due.isdigit() or len(due) > 18:
         return message, properties
-    # `delay` only marks the message as timed: the property has the time, which a datetime may not be able to hold.
+    # `delay` only marks the message as timed. The property has the time, which may not fit in a datetime.
     return replace(message, delay=timedelta()), append(properties, b"TIMER_DELIVER_MS", due)
 
 
 class QueueCopier:
-    """The way into one queue."""
+    """A writer of stored messages to one destination queue."""
 
     def __init__(self, producer: trimq.Producer, queue: trimq.Queue, *, compacted: bool = False) -> None:
         self._producer = producer
@@ -111,9 +115,9 @@ class QueueCopier:
         self.queue = queue
 
     async def put(self, records: Sequence[Record], *, delayed: bool = False) -> list[int]:
-        """Store them and return their offsets; `delayed`: they have not been delivered yet, and wait there too.
+        """Store records and return their offsets. With `delayed`, they are stored as pending delayed messages.
 
-        Raises `BadRequest` for the first that was refused, `SendUnknown` when the time was over before all were taken.
+        Raises `BadRequest` for the first record that is rejected, and `SendUnknown` on a timeout.
         """
         messages = []
         for record in records:
@@ -121,28 +125,28 @@ class QueueCopier:
             message = trimq.Message(
                 topic=self.queue.topic, body=body_of(record), flag=record.flag, id=unique_id(record)
             )
-            if not get(properties, b"UNIQ_KEY"):  # its id is its position, and a resumed copy finds it by its id
+            if not get(properties, b"UNIQ_KEY"):  # persist the offset id, because a resumed copy finds messages by id
                 properties = annotated(properties, {b"UNIQ_KEY": message.id.encode()})
             if delayed:
                 message, properties = _postponed(message, properties, record)
-            elif self._compacted:  # a table chooses between the values of a key in several queues by their store times
+            elif self._compacted:  # a table uses store times to choose between a key's values in several queues
                 first = get(record.properties, _FIRST_STORED) or b"%d" % record.store_ms
                 properties = annotated(properties, {_FIRST_STORED: first})
             messages.append((message, _text(properties, message.id), self.queue))
-        sent: list[trimq.Receipt | TrimqError] = [SendUnknown("no answer before the deadline")] * len(records)
+        sent: list[trimq.Receipt | TrimqError] = [SendUnknown("timed out waiting for a response")] * len(records)
         with anyio.move_on_after(PATIENCE_S):
             sent = await self._producer.send_stored(messages, keep=(*DELAYS, _FIRST_STORED))
         for number, (receipt, record) in enumerate(zip(sent, records, strict=True)):
             if isinstance(receipt, TrimqError):
-                if all(isinstance(each, NotStored | SendUnknown) for each in sent[number:]):  # the copy has no hole
+                if all(isinstance(each, NotStored | SendUnknown) for each in sent[number:]):  # the copy has no gap
                     raise SendUnknown(
-                        f"{self.queue} takes nothing: {receipt.message}",
+                        f"{self.queue} is not accepting messages: {receipt.message}",
                         id=unique_id(record),
-                        advice="run the command again when that cluster works: it goes on where it stopped",
+                        advice="run the command again to resume when the cluster is healthy",
                     ) from receipt
                 raise BadRequest(
-                    f"{self.queue} does not take the message {unique_id(record)}: {receipt.message}",
-                    advice="see the reason; delete the topic there before you begin again",
+                    f"{self.queue} rejected message {unique_id(record)}: {receipt.message}",
+                    advice="fix the cause, and delete the topic at the destination before you retry",
                 ) from receipt
         return [receipt.offset for receipt in sent if isinstance(receipt, trimq.Receipt)]
 
@@ -150,7 +154,10 @@ class QueueCopier:
 async def ids_from(
     there: trimq.PullConsumer, target: trimq.Queue, at: int, *, scheduled: bool = True
 ) -> dict[str, list[int]]:
-    """What the destination has from an offset on: unique id → offsets. `scheduled`: with what cron schedules sent."""
+    """Return the destination's offsets by unique id, starting at offset `at`.
+
+    `scheduled` includes messages sent by cron schedules.
+    """
     found: dict[str, list[int]] = {}
     _, end = await there.bounds(target)
     while at < end:
@@ -167,35 +174,36 @@ async def ids_from(
 QUEUES_AT_ONCE = 8
 Moved = Callable[[int], None]
 Named = tuple[trimq.Queue, str]
-"""A delayed message: the queue that it is for, and its unique id."""
+"""A delayed message's destination queue and unique id."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restored:
-    """What came into the cluster."""
+    """The result of a restore."""
 
     topics: int
     groups: int
     messages: int
     before: int
-    """Of these, messages that an interrupted run had brought."""
+    """How many of `messages` an interrupted run had already restored."""
     offsets: int
-    """Places in queues that consumer groups were given."""
+    """The number of consumer offsets restored."""
     delayed: int
-    """Messages that wait for their time, beside `messages`."""
+    """The number of delayed messages restored, in addition to `messages`."""
     waiting: int
-    """Those that the backup does not have."""
+    """The number of delayed messages that are not in the backup."""
     undecided: int
-    """Open transactions, which it does not have either."""
+    """The number of open transactions, which are not in the backup either."""
     ahead: list[str]
     """Consumer groups that kept offsets higher than those of the backup."""
     schedules: int
     cuts: int
+    """The number of savepoints. The name is a key in the JSON output."""
     accounts: int
     deleted_accounts: list[str]
-    """Accounts of the backup that the cluster has deleted since, and did not take again."""
+    """Accounts in the backup that were not restored because the cluster has deleted them since."""
     left_out: list[str]
-    """Of accounts, subscriptions, schedules and cuts: what the backup does not have, or the cluster did not take."""
+    """The kinds of metadata (accounts, subscriptions, schedules, savepoints) that were not restored."""
 
 
 async def restore(
@@ -208,23 +216,25 @@ async def restore(
     rewind: bool = False,
     accounts: bool = False,
 ) -> Restored:
-    """Bring these topics of a backup, or all, into a cluster. The same call goes on with an interrupted one.
+    """Restore these topics of a backup, or all of them. Repeating the call resumes an interrupted restore.
 
-    A consumer group that is ahead of the backup keeps its offsets, unless `rewind` is set. With `accounts`, `mq` goes
-    on as one of the restored admins if the cluster had no accounts.
+    A consumer group that is ahead of the backup keeps its offsets, unless `rewind` is set. With `accounts`, `mq` logs
+    in as one of the restored admins if the cluster had no accounts.
     """
     await anyio.to_thread.run_sync(check, folder, lambda _: None, topics)
     manifest = load(folder)
     assert manifest is not None
     wanted = _chosen(manifest, topics)
     if accounts and manifest.accounts is None:
-        raise BadRequest(f"the backup in {folder} has no accounts", advice="trimq backup --accounts saves them")
+        raise BadRequest(
+            f"the backup in {folder} has no accounts", advice="use trimq backup --accounts to include them"
+        )
     logins = load_accounts(folder, manifest) if accounts else []
     left_out = manifest.left_out | (set() if accounts else {ACCOUNTS})
     names = {topic for broker in wanted.values() for topic in broker.topics}
     groups = {group for broker in wanted.values() for group in broker.groups}
     catalog = (manifest.catalog or SavedCatalog()).restricted(names, groups)
-    cuts = {cut.name: cut.offsets for cut in catalog.cuts}
+    savepoints = {savepoint.name: savepoint.offsets for savepoint in catalog.cuts}
     destination = Destination(mq, brokers)
     await destination.plan(wanted)
     pairs = destination.pairs
@@ -241,7 +251,7 @@ async def restore(
         waits = (
             await _waiting_there(mq, reader, {pairs[name]: each for name, each in wanted.items()}) if delayed else {}
         )
-        work = partial(_restore_queue, reader, producer, folder, moved, wanted, destination, cuts, delayed)
+        work = partial(_restore_queue, reader, producer, folder, moved, wanted, destination, savepoints, delayed)
         done = await side_by_side(work, queues, most=QUEUES_AT_ONCE)
         offsets = {place: offset for each in done for place, offset in each.offsets.items()}
         ahead = await set_offsets(mq, offsets, lambda *_: rewind)
@@ -254,10 +264,10 @@ async def restore(
                     new.append(record)
             await QueueCopier(producer, queue).put(new, delayed=True)
             moved(len(records))
-    cut_count = 0
-    for cut in catalog.cuts:
-        ends = {each.queue: each.cut_ends.get(cut.name, 0) for each in done}
-        cut_count += await put_cut(mq, cut, ends, names, left_out)
+    savepoint_count = 0
+    for savepoint in catalog.cuts:
+        ends = {each.queue: each.savepoint_ends.get(savepoint.name, 0) for each in done}
+        savepoint_count += await put_savepoint(mq, savepoint, ends, names, left_out)
     schedules = await put_schedules(mq, catalog.schedules, pairs, left_out)  # last, since they write to the queues
     for name, broker in destination.layouts.items():
         await restrict(mq, name, broker)
@@ -274,7 +284,7 @@ async def restore(
         undecided=manifest.undecided,
         ahead=sorted({group for group, _ in ahead}),
         schedules=schedules,
-        cuts=cut_count,
+        cuts=savepoint_count,
         accounts=len(logins) - len(deleted),
         deleted_accounts=deleted,
         left_out=sorted(left_out),
@@ -282,7 +292,7 @@ async def restore(
 
 
 async def _require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout], pairs: Mapping[str, str]) -> None:
-    """Running consumers would undo a rewind with their next commit."""
+    """Raise if a consumer group has running members, whose next commit would undo a rewind."""
     for name, broker in brokers.items():
         for group in broker.offsets:
             if await has_members(mq, group, pairs[name]):
@@ -294,7 +304,7 @@ async def _require_stopped(mq: trimq.Client, brokers: Mapping[str, BrokerLayout]
 def _delayed(
     folder: Path, brokers: Mapping[str, BrokerLayout], pairs: Mapping[str, str]
 ) -> Iterator[tuple[trimq.Queue, list[Record]]]:
-    """The delayed messages of these brokers' topics, some at a time, with the queue that they are for."""
+    """Yield batches of the delayed messages for these brokers' topics, each with its destination queue."""
     for name, broker in brokers.items():
         for chunk in read_chunks(delayed_file(folder, name)):
             found: dict[trimq.Queue, list[Record]] = {}
@@ -307,7 +317,10 @@ def _delayed(
 async def _waiting_there(
     mq: trimq.Client, reader: trimq.PullConsumer, brokers: Mapping[str, BrokerLayout]
 ) -> Counter[Named]:
-    """What an interrupted run brought and still waits. Ask before the queues, which have what comes due meanwhile."""
+    """Count the delayed messages that an interrupted run restored and that are still pending.
+
+    Call this before reading the queues, so that a message that becomes due in between is found there.
+    """
     found: Counter[Named] = Counter()
     for name, broker in brokers.items():
         async for raw in Waiting(mq, name).read(reader, broker.topics):
@@ -317,7 +330,7 @@ async def _waiting_there(
 
 
 def _chosen(manifest: Manifest, topics: Sequence[str]) -> dict[str, BrokerLayout]:
-    """The brokers with these topics, and the groups that read them."""
+    """Return the brokers' layouts, restricted to these topics and the groups that read them."""
     if not topics:
         return manifest.brokers
     found = {}
@@ -333,7 +346,7 @@ def _chosen(manifest: Manifest, topics: Sequence[str]) -> dict[str, BrokerLayout
             found[name] = BrokerLayout(cluster=broker.cluster, topics=configs, groups=groups, offsets=offsets)
     missing = [topic for topic in topics if not any(topic in broker.topics for broker in found.values())]
     if missing:
-        raise BadRequest(f"the backup has no topic {', '.join(missing)}", advice="its backup.json lists all")
+        raise BadRequest(f"topic {', '.join(missing)} is not in the backup", advice="its backup.json lists the topics")
     return found
 
 
@@ -343,9 +356,9 @@ class _Queue:
     messages: int
     before: int
     offsets: Mapping[tuple[str, trimq.Queue], int]
-    cut_ends: Mapping[str, int]
+    savepoint_ends: Mapping[str, int]
     delivered: Sequence[Named]
-    """Delayed messages of an interrupted run that have come due."""
+    """Delayed messages from an interrupted run that have since been delivered."""
 
 
 async def _restore_queue(
@@ -355,18 +368,18 @@ async def _restore_queue(
     moved: Moved,
     brokers: Mapping[str, BrokerLayout],
     destination: Destination,
-    cuts: Mapping[str, Mapping[trimq.Queue, int]],
+    savepoints: Mapping[str, Mapping[trimq.Queue, int]],
     delayed: Container[Named],
     span: QueueSpan,
 ) -> _Queue:
     target = destination.queue(span.place)
-    stands = {
+    committed = {
         group: read[span.topic][span.queue]
         for group, read in brokers[span.broker].offsets.items()
         if span.queue in read.get(span.topic, {})
     }
-    cut_ends = {name: ends[span.place] for name, ends in cuts.items() if span.place in ends}
-    moved_to = dict.fromkeys([*stands.values(), *cut_ends.values()], 0)  # offset at the source → here
+    savepoint_ends = {name: ends[span.place] for name, ends in savepoints.items() if span.place in ends}
+    moved_to = dict.fromkeys([*committed.values(), *savepoint_ends.values()], 0)  # source → destination offset
     _, before = await reader.bounds(target)
     copy = QueueCopier(producer, target, compacted=brokers[span.broker].is_compacted(span.topic))
     count = 0
@@ -387,15 +400,15 @@ async def _restore_queue(
     beyond = await ids_from(reader, target, count, scheduled=False) if before > count else {}
     if any((target, each) not in delayed for each in beyond):
         raise _unrelated_messages(target)
-    offsets = {(group, target): moved_to[offset] for group, offset in stands.items()}
-    ends = {name: moved_to[offset] for name, offset in cut_ends.items()}
+    offsets = {(group, target): moved_to[offset] for group, offset in committed.items()}
+    ends = {name: moved_to[offset] for name, offset in savepoint_ends.items()}
     return _Queue(
         target, count, min(before, count), offsets, ends, [(target, each) for each in beyond for _ in beyond[each]]
     )
 
 
 async def _compare(reader: trimq.PullConsumer, target: trimq.Queue, offset: int, record: Record) -> None:
-    """A message that is there has to be the one of the backup: then an interrupted run brought them."""
+    """Verify that an existing message matches the backup, which shows that an interrupted run restored it."""
     got = await reader.read_stored(target, offset, max=1, wait=0)
     there = unpack_records(got.body)
     if got.first_offset <= offset < (there[0].queue_offset if there else got.next_offset):
@@ -407,5 +420,5 @@ async def _compare(reader: trimq.PullConsumer, target: trimq.Queue, offset: int,
 def _unrelated_messages(target: trimq.Queue) -> BadRequest:
     return BadRequest(
         f"{target} has messages that are not from this backup",
-        advice="restore into a cluster without this topic, or delete it there first",
+        advice="restore into a cluster without this topic, or delete the topic first",
     )

@@ -1,10 +1,10 @@
-"""A cluster into files, while it runs.
+"""Backing up a running cluster to files.
 
-The cut: where every consumer group stands is read first, then what waits for its time, then how far every queue goes.
-So each offset lies within what is saved, and a group that goes on after a restore misses nothing; what it consumed in
-between it gets again. A message that came due in between is saved twice rather than not at all.
+The snapshot reads consumer offsets first, then delayed messages, then the end offset of every queue. So every consumer
+offset lies within the saved range, and a group that resumes after a restore misses nothing, although it receives again
+what it consumed in between. A message that becomes due in between is saved twice rather than not at all.
 
-A compacted topic is saved beyond the cut, since the value that a key had then may be gone for a later one.
+A compacted topic is saved past the snapshot, because a key's value at that time may have been replaced by a later one.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import anyio.to_thread
 import msgspec
 
 import trimq
+from trimq.admin.plural import plural
 from trimq.admin.waiting import Waiting
 from trimq.backup.archive import (
     ACCOUNTS_FILE,
@@ -47,14 +48,14 @@ __all__ = ["Saved", "check", "save"]
 
 QUEUES_AT_ONCE = 8
 READ_MAX = 4096
-"""Messages asked for at a time; brokers give as many as they like."""
+"""The number of messages requested per read. Brokers may return fewer."""
 CHUNK_BYTES = 1 << 20
 Moved = Callable[[int], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Saved:
-    """What a backup holds."""
+    """A summary of a backup's contents."""
 
     begun: str
     brokers: list[str]
@@ -62,28 +63,29 @@ class Saved:
     groups: int
     messages: int
     bytes: int
-    """Of all its files."""
+    """The total size of its files."""
     expired: int
-    """Messages that retention took before they were read."""
+    """The number of messages that retention deleted before they were read."""
     waiting: int
-    """Messages that waited for their time: not in the backup."""
+    """The number of delayed messages that are not in the backup."""
     delayed: int
-    """Those that are in it, beside `messages`."""
+    """The number of delayed messages in the backup, in addition to `messages`."""
     undecided: int
-    """Open transactions: not in the backup."""
+    """The number of open transactions, which are not in the backup."""
     schedules: int
     cuts: int
+    """The number of savepoints. The name is a key in the JSON output."""
     accounts: int
     left_out: list[str]
-    """Of accounts, subscriptions, schedules and cuts."""
+    """The kinds of metadata (accounts, subscriptions, schedules, savepoints) that are not in the backup."""
 
 
 async def save(
     mq: trimq.Client, folder: Path, topics: Sequence[str], begin: Callable[[Manifest], Moved], *, accounts: bool = False
 ) -> tuple[Manifest, bool]:
-    """Save these topics, or all. Returns what the backup is and whether an interrupted one was continued.
+    """Back up these topics, or all topics. Returns the manifest, and whether an interrupted backup was resumed.
 
-    `begin` is told what will be saved, and gives what to call with each number of messages that came.
+    `begin` is called with the manifest, and returns a progress callback that receives each count of saved messages.
     """
     manifest = _begun(folder)
     await replica_groups(mq, topics)
@@ -92,13 +94,17 @@ async def save(
         manifest = await _snapshot(mq, folder, topics, accounts=accounts)
         store(folder, manifest)
     elif manifest.finished:
-        raise BadRequest(f"{folder} holds the backup of {manifest.begun}", advice="name another folder for a new one")
+        raise BadRequest(f"{folder} already contains a backup from {manifest.begun}", advice="use another directory")
     elif sorted(topics) != manifest.only:
         named = " ".join(f"-t {topic}" for topic in manifest.only) or "no -t"
-        raise BadRequest(f"{folder} holds a backup that was begun with {named}", advice="go on with the same topics")
+        raise BadRequest(
+            f"{folder} contains a backup that was started with {named}", advice="resume it with the same topics"
+        )
     elif accounts != (manifest.accounts is not None):
         begun = "without" if accounts else "with"
-        raise BadRequest(f"{folder} holds a backup that was begun {begun} --accounts", advice="give the same options")
+        raise BadRequest(
+            f"{folder} contains a backup that was started {begun} --accounts", advice="resume it with the same options"
+        )
     moved = begin(manifest)
     async with mq.pull() as reader:
         wanted = [span for span in manifest.queues if span.count]
@@ -117,7 +123,7 @@ async def save(
 
 
 def _begun(folder: Path) -> Manifest | None:
-    """The backup that was begun in this folder; None: it holds nothing, or a cut that was interrupted."""
+    """Return the manifest in this folder, or None if the folder is empty or its snapshot was interrupted."""
     folder.mkdir(parents=True, exist_ok=True)
     manifest = load(folder)
     unfinished_files = {
@@ -127,18 +133,18 @@ def _begun(folder: Path) -> Manifest | None:
         *folder.glob("delayed/*.trimq"),
     }
     if manifest is None and any(each not in unfinished_files for each in folder.rglob("*")):
-        raise BadRequest(f"{folder} holds other files", advice="name an empty folder, or one that does not exist")
+        raise BadRequest(f"{folder} contains other files", advice="use an empty or new directory")
     return manifest
 
 
 async def _snapshot(mq: trimq.Client, folder: Path, topics: Sequence[str], *, accounts: bool) -> Manifest:
     brokers = await describe(mq, topics)
     if missing := [topic for topic in topics if not any(topic in broker.topics for broker in brokers.values())]:
-        raise NoRoute(f"no broker has a topic {', '.join(missing)}", advice="trimq topic list shows all")
+        raise NoRoute(f"topic {', '.join(missing)} does not exist", advice="see trimq topic list")
     catalog = await read_saved(mq, brokers)
     logins = await read_accounts(mq, brokers.keys() - {LOGICAL_GROUP}) if accounts else None
     if logins is None:
-        (folder / ACCOUNTS_FILE).unlink(missing_ok=True)  # of an interrupted run
+        (folder / ACCOUNTS_FILE).unlink(missing_ok=True)  # left by an interrupted run
     else:
         store_accounts(folder, logins)
     waiting = {name: Waiting(mq, name) for name in brokers}
@@ -180,7 +186,11 @@ async def _save_delayed(records: AsyncIterator[bytes], folder: Path, broker: str
 async def _save_queue(
     reader: trimq.PullConsumer, folder: Path, moved: Moved, manifest: Manifest, span: QueueSpan
 ) -> tuple[QueueSpan, int, int]:
-    """Returns the offsets that were saved, how many of them had no message, and how many of those by right."""
+    """Save one queue.
+
+    Returns the saved range, the number of its offsets that had no message, and how many of those were compacted away or
+    past their time to live.
+    """
     compacted = manifest.brokers[span.broker].is_compacted(span.topic)
     if compacted:
         span = msgspec.structs.replace(span, end=max(span.end, (await reader.bounds(span.place))[1]))
@@ -193,8 +203,8 @@ async def _save_queue(
             got = await reader.read_stored(span.place, at, max=min(READ_MAX, span.end - at), wait=0)
             if got.next_offset <= at:
                 raise BadInput(
-                    f"{span.place} gives nothing at {at}, though it goes on to {span.end}",
-                    advice="trimq doctor looks for the reason; the same command goes on from here",
+                    f"{span.place} returned no message at offset {at}, although it ends at {span.end}",
+                    advice="run trimq doctor, then run this command again to resume",
                 )
             if compacted and sum(1 for _ in iter_records(got.body)) < got.next_offset - at:
                 span = msgspec.structs.replace(span, end=max(span.end, got.end_offset))
@@ -208,7 +218,7 @@ async def _save_queue(
 
 
 def _keep(file: BinaryIO, records: bytes, first: int, following: int, end: int) -> int:
-    """Write what belongs to the cut. In a thread."""
+    """Write the records before offset `end` as a chunk, and return their count. Runs in a thread."""
     count = 0
     for head in iter_records(records):
         if head.queue_offset >= end:
@@ -220,12 +230,14 @@ def _keep(file: BinaryIO, records: bytes, first: int, following: int, end: int) 
 
 
 def check(folder: Path, moved: Moved, topics: Sequence[str] = ()) -> Saved:
-    """Compare the files of a finished backup, or of these topics, with what there should be. Raises `BadInput`."""
+    """Verify the files of a finished backup, or of these topics, against the manifest. Raises `BadInput`."""
     manifest = load(folder)
     if manifest is None:
-        raise BadRequest(f"there is no backup in {folder}", advice="name the folder that holds a backup.json")
+        raise BadRequest(f"no backup found in {folder}", advice="specify the directory that contains backup.json")
     if not manifest.finished:
-        raise BadRequest(f"the backup in {folder} was not finished", advice="the same trimq backup goes on with it")
+        raise BadRequest(
+            f"the backup in {folder} is incomplete", advice="run the same trimq backup command to resume it"
+        )
     size = (folder / "backup.json").stat().st_size
     files = [
         (queue_file(folder, span), span.first, span.count - manifest.expired.get(str(span.place), 0), True)
@@ -236,12 +248,14 @@ def check(folder: Path, moved: Moved, topics: Sequence[str] = ()) -> Saved:
         found, at = 0, first
         for chunk in read_chunks(path, ordered=ordered):
             if chunk.first != at:
-                raise BadInput(f"{path}: after offset {at} comes {chunk.first}", advice="take the backup again")
+                raise BadInput(
+                    f"{path}: expected a chunk at offset {at}, found {chunk.first}", advice="make a new backup"
+                )
             at = chunk.next
             found += chunk.messages
             moved(chunk.messages)
         if found != wanted:
-            raise BadInput(f"{path} has {found} messages of {wanted}", advice="take the backup again")
+            raise BadInput(f"{path} has {plural(found, 'message')}, expected {wanted}", advice="make a new backup")
         size += path.stat().st_size if found else 0
     catalog = manifest.catalog or SavedCatalog()
     return Saved(

@@ -1,6 +1,6 @@
 """The `trimq` command.
 
-`trimq --help` must feel instant, so commands are listed in a table, and a module is imported only when its command runs
+To keep `trimq --help` fast, commands are listed in a table, and a module is imported only when its command runs
 (`LazyGroup`).
 """
 
@@ -22,20 +22,22 @@ __all__ = ["CONTEXT_FLAG", "CommandEntry", "LazyGroup", "OrderedGroup", "main", 
 CONTEXT_FLAG = "trimq.context"
 """The key of `--context` in click's `meta`."""
 _SHORT_LIVED = ("admin", "topic", "group", "dlq", "message", "schedule", "broker", "account")
-"""These commands spend most of their time in imports, where garbage collection finds nothing."""
+"""Commands that spend most of their time in imports, where garbage collection frees nothing."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandEntry:
-    """Where a command is defined, and its line in the help."""
+    """The location of a command's definition, and its summary in the help."""
 
     target: str
     """`module:attribute`."""
     help: str
+    hidden: bool = False
+    """Whether to omit the command from the help, as for an alias."""
 
 
 class OrderedGroup(click.Group):
-    """Lists its commands in the order of their definition, and suggests one for a mistyped name."""
+    """A click group that lists commands in definition order, and suggests one for a mistyped name."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(self.commands)
@@ -53,7 +55,7 @@ class OrderedGroup(click.Group):
 
 
 class LazyGroup(OrderedGroup):
-    """A click group over a table of `CommandEntry`: one list (`entries`), or several with titles (`sections`)."""
+    """A click group that loads commands from a `CommandEntry` table, either flat (`entries`) or titled (`sections`)."""
 
     def __init__(
         self,
@@ -66,8 +68,8 @@ class LazyGroup(OrderedGroup):
         self._sections = sections or {"Commands": entries or {}}
         self._entries = {name: entry for section in self._sections.values() for name, entry in section.items()}
 
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:  # Any: click's own
-        """Run as the whole process."""
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:  # Any: as in click
+        """Run as the process's entry point."""
         if sys.argv[1:2] and sys.argv[1] in _SHORT_LIVED:
             gc.set_threshold(200_000)
             atexit.register(gc.freeze)
@@ -89,7 +91,7 @@ class LazyGroup(OrderedGroup):
         width = max(map(len, self._entries))  # one column for all sections
         for title, entries in self._sections.items():
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), entry.help) for name, entry in entries.items()])
+                formatter.write_dl([(name.ljust(width), it.help) for name, it in entries.items() if not it.hidden])
 
 
 def _version(context: click.Context, _: click.Parameter, wanted: bool) -> None:
@@ -101,31 +103,31 @@ def _version(context: click.Context, _: click.Parameter, wanted: bool) -> None:
 
 
 def remember_context(context: click.Context, _: click.Parameter, name: str | None) -> None:
-    """The callback of `--context`, which may come before or after a command's name."""
+    """Store the value of `--context`, which may come before or after the command name."""
     if name is not None:
         context.meta[CONTEXT_FLAG] = name
 
 
-def _write_everything() -> None:
-    """Escape characters that the terminal's encoding lacks: messages may contain any."""
+def _escape_unencodable() -> None:
+    """Make stdout escape characters that its encoding lacks, since messages may contain any character."""
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
 main = LazyGroup(
     name="trimq",
-    callback=_write_everything,
+    callback=_escape_unencodable,
     help="A message broker that speaks RocketMQ's protocols. To try it, run `trimq standalone`, then `trimq send`.",
-    epilog="Commands connect to the name server in -n HOST:PORT, else in NAMESRV_ADDR, else in the current context,"
-    " else to 127.0.0.1:9876. Every command has -h.",
+    epilog="Commands use the name server from -n HOST:PORT, NAMESRV_ADDR or the current context, in that order, and "
+    "default to 127.0.0.1:9876. Use -h with any command for help.",
     sections={
         "Run": {
             "standalone": CommandEntry(
                 "trimq.cli.standalone:command", "Run a name server and a broker in one process."
             ),
             "cluster": CommandEntry("trimq.cli.cluster:command", "Run three replicated nodes on this machine."),
-            "init": CommandEntry("trimq.cli.init:init", "Write the files for a secured cluster on three machines."),
-            "node": CommandEntry("trimq.cli.node:node", "Run one machine of such a cluster."),
+            "init": CommandEntry("trimq.cli.init:init", "Generate the files for a secure three-machine cluster."),
+            "node": CommandEntry("trimq.cli.node:node", "Run one node of a cluster generated by init."),
             "console": CommandEntry("trimq.cli.console:command", "Run the web console."),
         },
         "Send and receive": {
@@ -136,9 +138,9 @@ main = LazyGroup(
         "Manage": {
             "topic": CommandEntry("trimq.cli.nouns.topic:command", "Topics: list, create, retention, purge, delete."),
             "group": CommandEntry("trimq.cli.nouns.group:command", "Consumer groups: lag, members, reset, skip."),
-            "dlq": CommandEntry("trimq.cli.nouns.dlq:command", "Dead letters: see why messages failed, redrive them."),
+            "dlq": CommandEntry("trimq.cli.nouns.dlq:command", "Dead letters: inspect and redrive failed messages."),
             "message": CommandEntry("trimq.cli.nouns.message:command", "Messages: list, search, show, cancel delayed."),
-            "schedule": CommandEntry("trimq.cli.nouns.schedule:command", "Messages that are sent on a cron schedule."),
+            "schedule": CommandEntry("trimq.cli.nouns.schedule:command", "Cron schedules: list, create, delete."),
             "broker": CommandEntry(
                 "trimq.cli.nouns.broker:command", "Replica groups: state, settings, leaders, nodes."
             ),
@@ -147,19 +149,21 @@ main = LazyGroup(
             "certs": CommandEntry("trimq.cli.certs:certs", "Create TLS certificates."),
         },
         "Diagnose": {
-            "doctor": CommandEntry("trimq.cli.doctor:doctor", "Find problems in a cluster, and suggest what to do."),
+            "doctor": CommandEntry("trimq.cli.doctor:doctor", "Check a cluster for problems and suggest fixes."),
             "bench": CommandEntry("trimq.cli.bench:bench", "Measure throughput and latency."),
             "drill": CommandEntry(
-                "trimq.cli.drill:drill", "Break a local cluster under load; check for lost messages."
+                "trimq.cli.drill:drill", "Inject faults into a local cluster and check for data loss."
             ),
         },
         "Back up and migrate": {
             "backup": CommandEntry("trimq.cli.backup:backup", "Save messages, topics, groups and offsets to files."),
-            "restore": CommandEntry("trimq.cli.backup:restore", "Load a backup into an empty cluster."),
-            "mirror": CommandEntry("trimq.cli.backup:mirror", "Copy a running cluster into another, continuously."),
+            "restore": CommandEntry("trimq.cli.backup:restore", "Restore a backup into an empty cluster."),
+            "mirror": CommandEntry("trimq.cli.backup:mirror", "Continuously copy a running cluster to another."),
         },
         "For users of RocketMQ's mqadmin": {
-            "admin": CommandEntry("trimq.cli.admin:command", "Its commands and options: topicList, updateTopic, ..."),
+            "admin": CommandEntry(
+                "trimq.cli.admin:command", "mqadmin-compatible commands: topicList, updateTopic, ..."
+            ),
         },
     },
     params=[

@@ -1,4 +1,4 @@
-"""`python -m trimq.cli`: the same as the `trimq` script."""
+"""`python -m trimq.cli`, equivalent to the `trimq` script."""
 
 from trimq.cli import main
 

@@ -1,6 +1,6 @@
-"""`trimq account`: who may log in to a cluster, and do what.
+"""`trimq account`: authentication and authorization.
 
-Each replica group keeps its accounts in its own log; a change goes to the leaders of all of them, as mqadmin's does.
+Each replica group stores accounts in its own log. As with mqadmin, a change is sent to the leaders of all of them.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import trio
 from trimq.admin.accounts import RIGHTS, AccountChange, Rights, new_secret, rights_of, rights_text
 from trimq.admin.api import Admin
 from trimq.admin.inner_account import REMEDY, find_stranded
+from trimq.admin.plural import plural
 from trimq.admin.session import ChangeFailed
 from trimq.admin.times import utc
 from trimq.cli import OrderedGroup
@@ -34,10 +35,16 @@ T = TypeVar("T")
 
 def _rights_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
-        click.option("--look", is_flag=True, help="See the cluster's state and metrics, for monitoring."),
-        click.option("--use", multiple=True, metavar="GROUP", help="Consume as this group; PREFIX* for several."),
-        click.option("--read", multiple=True, metavar="TOPIC", help="Read this topic; PREFIX* for several."),
-        click.option("--send", multiple=True, metavar="TOPIC", help="Send to this topic; PREFIX* for several."),
+        click.option("--look", is_flag=True, help="Allow viewing cluster state and metrics, for monitoring."),
+        click.option(
+            "--use", multiple=True, metavar="GROUP", help="Allow consuming as this group (or PREFIX*). Repeatable."
+        ),
+        click.option(
+            "--read", multiple=True, metavar="TOPIC", help="Allow reading this topic (or PREFIX*). Repeatable."
+        ),
+        click.option(
+            "--send", multiple=True, metavar="TOPIC", help="Allow sending to this topic (or PREFIX*). Repeatable."
+        ),
     ):
         command = option(command)
     return command
@@ -58,22 +65,27 @@ def account() -> None:
 
 
 async def _everywhere(change: Awaitable[T]) -> T:
-    """If a change fails after some replica groups have applied it, say which."""
+    """Await a change. If it fails after some replica groups have applied it, print which ones."""
     try:
         return await change
     except ChangeFailed as error:
         if done := ", ".join(each.broker for each in error.outcomes if each.error is None):
             left = ", ".join(sorted(each.broker for each in error.outcomes if each.error is not None))
-            echo(f"done in {done}, but NOT in {left}: run this command again", err=True)
+            echo(f"applied in {done}, but NOT in {left}: run this command again", err=True)
         raise error.cause from None
 
 
 @account.command("create")
 @click.argument("name")
 @_rights_options
-@click.option("--admin", is_flag=True, help="Allow everything.")
-@click.option("--secret", help="Your own, of 7 or more characters. It stays in your shell history.")
-@click.option("-b", "--broker", metavar="GROUP", help="In this replica group only: for one that was added later.")
+@click.option("--admin", is_flag=True, help="Grant all rights.")
+@click.option(
+    "--secret",
+    help="Use this secret (7 or more characters) instead of a generated one. It will appear in your shell history.",
+)
+@click.option(
+    "-b", "--broker", metavar="GROUP", help="Create it only in this replica group, such as one that was added later."
+)
 @namesrv_option
 @json_option
 @with_admin
@@ -81,16 +93,16 @@ async def create(
     library: Admin, name: str, send: tuple[str, ...], read: tuple[str, ...], use: tuple[str, ...], look: bool,
     admin: bool, secret: str | None, broker: str | None, as_json: bool,
 ) -> None:  # fmt: skip
-    """Create an account, and print its secret once.
+    """Create an account and print its secret once.
 
-    With --read and without --use, it may use the consumer groups NAME and NAME-*.
+    With --read but no --use, the account may use the consumer groups NAME and NAME-*.
     """
     rights = rights_of(send, read, (name, f"{name}-*") if read and not use else use, look)
     secret = await _everywhere(library.create_account(name, rights=rights, admin=admin, secret=secret, broker=broker))
     if as_json:
         print_json({"user": name, "secret": secret})
     else:
-        echo(f"user    {name}", f"secret  {secret}    (shown only now)", "")
+        echo(f"user    {name}", f"secret  {secret}    (shown only once)", "")
         echo("Shell   set TRIMQ_USER and TRIMQ_SECRET, or save them with trimq context")
         echo(f'Python  trimq.connect(..., user="{name}", secret="...")')
         echo(f'Java    new AclClientRPCHook(new SessionCredentials("{name}", "..."))')
@@ -99,7 +111,7 @@ async def create(
         await _warn_of_stranded_queues(library)
 
 
-_add = copy(create)  # its name up to 0.2
+_add = copy(create)  # alias: the command's name up to version 0.2
 _add.hidden = True
 account.add_command(_add, "add")
 
@@ -108,18 +120,18 @@ async def _warn_of_stranded_queues(admin: Admin) -> None:
     try:
         groups = ", ".join(await find_stranded(admin.session))
     except TrimqError as error:
-        echo(f"warning: logical queues could not be checked, run trimq doctor: {error}", err=True)
+        echo(f"warning: could not check logical queues, run trimq doctor: {error}", err=True)
         return
     if groups:
         echo(
-            f"warning: logical queues of {groups} cannot be read in full or moved, since brokers have no account with"
-            f" which to log in to other replica groups: {REMEDY}",
+            f"warning: logical queues of {groups} cannot be fully read or moved, because the brokers have no "
+            f"credentials for other replica groups: {REMEDY}",
             err=True,
         )
 
 
 def _named_rights(send: Sequence[str], read: Sequence[str], use: Sequence[str], look: bool) -> Rights:
-    return rights_of(send, read, use, look) or fail("name a right: --send, --read, --use or --look")
+    return rights_of(send, read, use, look) or fail("specify at least one of --send, --read, --use or --look")
 
 
 def _report(as_json: bool, document: object, *lines: str) -> None:
@@ -136,11 +148,11 @@ def _report(as_json: bool, document: object, *lines: str) -> None:
 @json_option
 @with_admin
 async def grant(admin: Admin, name: str, as_json: bool, **named: Any) -> None:
-    """Give an account rights."""
+    """Grant rights to an account."""
     rights = _named_rights(**named)
     await _everywhere(admin.grant(name, rights))
     granted = [rights_text([right]) for right in rights]
-    _report(as_json, {"account": name, "granted": granted}, f"given to {name}: {', '.join(granted)}")
+    _report(as_json, {"account": name, "granted": granted}, f"granted to {name}: {', '.join(granted)}")
 
 
 @account.command("revoke")
@@ -150,9 +162,9 @@ async def grant(admin: Admin, name: str, as_json: bool, **named: Any) -> None:
 @json_option
 @with_admin
 async def revoke(admin: Admin, name: str, as_json: bool, **named: Any) -> None:
-    """Revoke rights.
+    """Revoke rights from an account.
 
-    What another rule allows stays allowed, and the command warns about it.
+    If another rule still allows a revoked action, a warning is printed.
     """
     rights = _named_rights(**named)
     changed = {right for each in await _everywhere(admin.revoke(name, rights)) for right in each.changes}
@@ -167,7 +179,7 @@ async def revoke(admin: Admin, name: str, as_json: bool, **named: Any) -> None:
     _report(
         as_json,
         {"account": name, "revoked": revoked, "not_granted": absent, "still_allowed": allowed},
-        *[f"taken from {name}: {', '.join(revoked)}"] * bool(revoked),
+        *[f"revoked from {name}: {', '.join(revoked)}"] * bool(revoked),
         *[f"{name} has no rule for: {', '.join(absent)}"] * bool(absent),
     )
     for right, reason in allowed.items():
@@ -176,41 +188,45 @@ async def revoke(admin: Admin, name: str, as_json: bool, **named: Any) -> None:
 
 @account.command("disable")
 @click.argument("name")
-@click.option("--undo", is_flag=True, help="Enable it again.")
+@click.option("--undo", is_flag=True, help="Enable the account again.")
 @namesrv_option
 @json_option
 @with_admin
 async def disable(admin: Admin, name: str, undo: bool, as_json: bool) -> None:
-    """Lock an account out, also on open connections."""
+    """Disable an account, including its open connections."""
     await _everywhere(admin.enable_account(name, undo))
     _report(as_json, {"account": name, "enabled": undo}, f"{'enabled' if undo else 'disabled'} account {name}")
 
 
 @account.command("rotate")
 @click.argument("name")
-@click.option("--finish", is_flag=True, help="End the older secret. Refused while it was used within the last hour.")
-@click.option("--force", is_flag=True, help="With --finish: even if it is still in use.")
+@click.option("--finish", is_flag=True, help="Invalidate the old secret. Fails if it was used in the last hour.")
+@click.option("--force", is_flag=True, help="With --finish, invalidate it even if it is in use.")
 @namesrv_option
 @json_option
 @with_admin
 async def rotate(admin: Admin, name: str, finish: bool, force: bool, as_json: bool) -> None:
-    """Replace an account's secret, in two steps.
+    """Rotate an account's secret in two steps.
 
-    The first run adds a secret. The older one stays valid until a run with --finish.
+    The first run adds a new secret. The old one stays valid until you run the command again with --finish.
     """
     if finish:
         await _everywhere(admin.finish_rotation(name, force=force))
-        _report(as_json, {"account": name, "finished": True}, f"only the newest secret of {name} is valid now")
+        _report(
+            as_json,
+            {"account": name, "finished": True},
+            f"finished rotation: only the newest secret of {name} is valid",
+        )
         return
     secret = await _everywhere(admin.rotate_secret(name))
     _report(
         as_json,
         {"account": name, "secret": secret},
-        f"secret  {secret}    (shown only now)",
-        f"Change its clients, then: trimq account rotate {name} --finish",
+        f"secret  {secret}    (shown only once)",
+        f"Update the account's clients, then run: trimq account rotate {name} --finish",
     )
     if force:
-        echo("warning: --force has no effect without --finish: the older secret is still valid", err=True)
+        echo("warning: --force has no effect without --finish: the old secret is still valid", err=True)
 
 
 @account.command("delete")
@@ -222,8 +238,8 @@ def delete(name: str, yes: bool, namesrv: str, as_json: bool) -> None:
     """Delete an account and its rights."""
     if not yes:
         if call(namesrv, lambda admin: admin.account(name)) is None:
-            fail(f"there is no account {name}")
-        confirm_on_cluster(f"Delete account {name}", f"Clients that log in as {name} will be refused.")
+            fail(f"account {name} does not exist")
+        confirm_on_cluster(f"Delete account {name}", f"Clients will no longer be able to log in as {name}.")
     call(namesrv, lambda admin: _everywhere(admin.delete_account(name)))
     _report(as_json, {"account": name, "deleted": True}, f"deleted account {name}")
 
@@ -261,7 +277,7 @@ def _print_rows(columns: list[str], rows: list[list[Any]], as_json: bool) -> Non
     if as_json:
         print_json([dict(zip(columns, row, strict=True)) for row in rows])
     else:
-        print_table(columns, rows)
+        print_table(["change" if name == "what" else name for name in columns], rows)
 
 
 @account.command("show")
@@ -270,25 +286,27 @@ def _print_rows(columns: list[str], rows: list[list[Any]], as_json: bool) -> Non
 @json_option
 @with_admin
 async def show(admin: Admin, name: str, as_json: bool) -> None:
-    """Show an account's rights, and the age of its secrets."""
+    """Show an account's rights and the age of its secrets."""
     if (found := await admin.account(name)) is None:
-        fail(f"there is no account {name}")
+        fail(f"account {name} does not exist")
     if as_json:
         print_json(asdict(found))
         return
     for group, leader in sorted((await admin.session.leaders()).items(), key=lambda each: each[0] == each[1]):
         found = await admin.account(name, broker=group)
         if found is None:
-            echo(f"{leader}: there is no account {name}")
+            echo(f"{leader}: account {name} does not exist")
             continue
         kind, state = "Super" if found.admin else "Normal", "enabled" if found.enabled else "disabled"
-        echo(f"{leader}: {kind}, {state}; {'; '.join(map(str, found.rules)) or 'no rights of its own'}")
+        echo(f"{leader}: {kind}, {state}; {'; '.join(map(str, found.rules)) or 'no explicit rights'}")
         for number, secret in enumerate(found.secrets):
             since = f"{datetime.fromtimestamp(secret.since_ms / 1000, UTC):%Y-%m-%d %H:%M}"
             unused = (
-                "not used since this broker leads" if secret.unused_ms < 0 else f"used {secret.unused_ms // 1000} s ago"
+                "not used under the current leader"
+                if secret.unused_ms < 0
+                else f"last used {secret.unused_ms // 1000} s ago"
             )
-            echo(f"  {'an older secret' if number else 'secret'} of {since} UTC{', ' + unused if number else ''}")
+            echo(f"  {'old secret' if number else 'secret'} created {since} UTC{', ' + unused if number else ''}")
 
 
 @account.command("apply")
@@ -298,10 +316,10 @@ async def show(admin: Admin, name: str, as_json: bool) -> None:
 @json_option
 @with_admin
 async def apply(admin: Admin, file: Path, yes: bool, as_json: bool) -> None:
-    """Make accounts match a TOML file.
+    """Create or update accounts from a TOML file.
 
-    It shows the difference first. The file has a table per account, with `send`, `read` and `use` (lists of names),
-    `look` and `admin`. Accounts that are not in the file stay as they are.
+    The changes are shown before they are applied. The file has one table per account, with `send`, `read` and `use`
+    (lists of names) and `look` and `admin` (booleans). Accounts that are not in the file are left unchanged.
     """
     import tomllib
 
@@ -311,38 +329,38 @@ async def apply(admin: Admin, file: Path, yes: bool, as_json: bool) -> None:
     except (tomllib.TOMLDecodeError, ValueError) as problem:
         fail(f"{file}: {problem}")
     steps = await admin.plan_accounts(plan)
-    echo(*map(_describe, steps) if steps else ["nothing differs"], err=as_json)
+    echo(*map(_describe, steps) if steps else ["no changes"], err=as_json)
     done: list[AccountChange] = []
     secrets = {name: new_secret() for name in plan}
-    if steps and not yes and not click.confirm("Do that?", err=as_json):
+    if steps and not yes and not click.confirm("Apply these changes?", err=as_json):
         steps = []
     try:
         for step in steps:
             await admin.change_account(step, secrets[step.name])
             done.append(step)
-    finally:  # even after an error: nobody could log in without the secret
+    finally:  # even after an error: a created account is useless without its secret
         created = {step.name: secrets[step.name] for step in done if step.action == "create"}
         if not as_json:
             for name, secret in created.items():
-                echo(f"user {name}  secret {secret}    (shown only now)")
+                echo(f"user {name}  secret {secret}    (shown only once)")
         elif done or not steps:
             print_json({"applied": [_describe(step) for step in done], "secrets": created})
 
 
 def _describe(step: AccountChange) -> str:
     texts = {
-        "create": f"make {step.name}{', an admin' if step.admin else ''}",
-        "set admin": f"{step.name} is {'an' if step.admin else 'no'} admin",
-        "grant": f"give {step.name} {rights_text(step.rights)}",
-        "revoke": f"take from {step.name} {rights_text(step.rights)}",
+        "create": f"create {step.name}{' as admin' if step.admin else ''}",
+        "set admin": f"make {step.name} {'an admin' if step.admin else 'a non-admin'}",
+        "grant": f"grant {step.name} {rights_text(step.rights)}",
+        "revoke": f"revoke {rights_text(step.rights)} from {step.name}",
     }
     return f"{step.broker}: {texts[step.action]}"
 
 
-def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: what a file holds
+def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: unvalidated TOML
     known = {"send": list, "read": list, "use": list, "look": bool, "admin": bool}
     if not isinstance(table, dict) or any(type(table[key]) is not known.get(key) for key in table):
-        raise ValueError(f"[{name}] has something else than lists send, read, use and switches look, admin")
+        raise ValueError(f"[{name}] may contain only the lists send, read and use, and the booleans look and admin")
     use = table.get("use", [name, f"{name}-*"] if table.get("read") else [])
     rights = rights_of(table.get("send", ()), table.get("read", ()), use, bool(table.get("look")))
     return bool(table.get("admin")), rights
@@ -351,15 +369,15 @@ def _wanted(name: str, table: Any) -> tuple[bool, Rights]:  # Any: what a file h
 @account.command("test")
 @click.argument("name")
 @click.argument("action", type=click.Choice(sorted(RIGHTS)))
-@click.argument("what", default="*")
-@click.option("--from", "address", default="", metavar="IP", help="The client's address.  [default: this machine's]")
+@click.argument("what", default="*", metavar="[RESOURCE]")
+@click.option("--from", "address", default="", metavar="IP", help="Client address to check.  [default: this machine's]")
 @namesrv_option
 @json_option
 @with_admin
 async def test(admin: Admin, name: str, action: str, what: str, address: str, as_json: bool) -> None:
-    """Check whether an account has a right, and by which rule.
+    """Check whether an account has a right, and show why.
 
-    The exit status is 1 if it does not.
+    Exits with status 1 if it does not.
     """
     decisions = await admin.check_access(name, action, what, address=address)
     lines = [f"{each.broker}: {'yes' if each.allowed else 'no'}: {each.reason}" for each in decisions]
@@ -374,9 +392,9 @@ async def test(admin: Admin, name: str, action: str, what: str, address: str, as
 @json_option
 @with_admin
 async def import_file(admin: Admin, file: Path, as_json: bool) -> None:
-    """Import the accounts of RocketMQ's plain_acl.yml.
+    """Import accounts from RocketMQ's plain_acl.yml.
 
-    Existing accounts get exactly the file's rights on topics and groups.
+    For existing accounts, the rights on topics and consumer groups are replaced with those in the file.
     """
     from trimq.plain_acl import read_accounts
 
@@ -387,17 +405,17 @@ async def import_file(admin: Admin, file: Path, as_json: bool) -> None:
     if not found:
         fail(f"{file} has no accounts")
     others = await _everywhere(admin.import_accounts(found))
-    kept = [f"not in the file, left as they are: {', '.join(others)}"] if others else []
+    kept = [f"not in the file, left unchanged: {', '.join(others)}"] if others else []
     document = {"imported": [each["accessKey"] for each in found], "kept": others, "notices": notices}
-    _report(as_json, document, f"{len(found)} accounts taken over", *kept, *notices)
+    _report(as_json, document, f"imported {plural(len(found), 'account')}", *kept, *notices)
 
 
 @account.command("audit")
-@click.option("--account", "who", help="Only what this account did.")
+@click.option("--account", "who", help="Show only changes made by this account.")
 @namesrv_option
 @json_option
 @with_admin
 async def audit(admin: Admin, who: str | None, as_json: bool) -> None:
-    """Show who changed what and when, the newest first."""
+    """Show the audit log of admin changes, newest first."""
     rows = [[utc(it.at_ms), it.account, it.address, it.broker, it.what] for it in await admin.audit(who or "")]
     _print_rows(["at (UTC)", "account", "address", "group", "what"], rows, as_json)

@@ -1,4 +1,4 @@
-"""`trimq backup`, `restore`, `mirror`: a cluster's messages, topics, groups and offsets into files, back, and over."""
+"""`trimq backup`, `restore` and `mirror`: copy a cluster's data to files, from files, or to another cluster."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from trimq.admin.plural import plural
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, progress, read_properties, run_async
 
 if TYPE_CHECKING:
@@ -20,10 +21,10 @@ __all__ = ["backup", "mirror", "restore"]
 
 _folder: Callable[[Any], Any] = click.argument("folder", type=click.Path(path_type=Path, file_okay=False))
 _topics: Callable[[Any], Any] = click.option(
-    "-t", "--topic", "topics", multiple=True, help="Only this one. Repeatable."
+    "-t", "--topic", "topics", multiple=True, help="Only this topic. Repeatable."
 )
 _rewind: Callable[[Any], Any] = click.option(
-    "--rewind", is_flag=True, help="Also move consumer groups back that are further ahead at the destination."
+    "--rewind", is_flag=True, help="Also rewind consumer groups that are further ahead at the destination."
 )
 
 
@@ -31,17 +32,18 @@ _rewind: Callable[[Any], Any] = click.option(
 @_folder
 @namesrv_option
 @_topics
+@click.option("--check", "only_check", is_flag=True, help="Verify the backup in FOLDER instead of creating one.")
 @click.option(
-    "--check", "only_check", is_flag=True, help="Only read the backup in FOLDER, and say whether it is whole."
+    "--accounts", is_flag=True, help="Also save accounts, including their secrets. Requires an admin account."
 )
-@click.option("--accounts", is_flag=True, help="Also save the accounts, with their secrets. Needs an admin.")
 @json_option
 def backup(
     folder: Path, namesrv: str, topics: tuple[str, ...], only_check: bool, accounts: bool, as_json: bool
 ) -> None:
-    """Save messages, topics, consumer groups, offsets, schedules and cuts of a running cluster to FOLDER.
+    """Back up a running cluster to FOLDER.
 
-    What there is when it begins is saved, and then read once more. After an interruption the same command goes on.
+    Saves the messages, topics, consumer groups, offsets, schedules and savepoints that exist when the backup starts,
+    then verifies the files. To resume an interrupted backup, run the same command again.
     """
 
     async def run() -> None:
@@ -68,14 +70,16 @@ def backup(
             print_json({**asdict(saved), "seconds": round(seconds, 2)})
         else:
             echo(
-                f"{saved.messages:,} messages of {saved.topics} topics at {', '.join(saved.brokers)},"
-                f" {saved.delayed:,} delayed ones, and where {saved.groups} consumer groups stood"
-                f" at {saved.begun}, are whole: {saved.bytes / 1e6:,.1f} MB, {seconds:.1f} s"
+                f"verified backup of {', '.join(saved.brokers)} from {saved.begun}: "
+                f"{plural(saved.messages, 'message')} in {plural(saved.topics, 'topic')}, "
+                f"{plural(saved.delayed, 'delayed message')}, {plural(saved.groups, 'consumer group')} "
+                f"({saved.bytes / 1e6:,.1f} MB, {seconds:.1f} s)"
             )
             _report_parts(saved.schedules, saved.cuts, saved.accounts)
-        _left_out("not in it", saved.left_out, saved.waiting, saved.undecided, topics)
+        _left_out("not included", saved.left_out, saved.waiting, saved.undecided, topics)
         if saved.expired:
-            fail(f"{saved.expired:,} messages expired before they were read: keep more, or save more often")
+            expired = plural(saved.expired, "message")
+            fail(f"{expired} expired during the backup: increase retention, or back up more often")
 
     run_async(run)
 
@@ -85,10 +89,14 @@ def backup(
 @namesrv_option
 @_topics
 @click.option(
-    "--broker", "brokers", multiple=True, metavar="OLD=NEW", help="NEW takes over from OLD.  [default: the same names]"
+    "--broker",
+    "brokers",
+    multiple=True,
+    metavar="OLD=NEW",
+    help="Restore broker OLD to broker NEW. Repeatable.  [default: same names]",
 )
 @_rewind
-@click.option("--accounts", is_flag=True, help="Also add the backup's accounts that the cluster lacks.")
+@click.option("--accounts", is_flag=True, help="Also restore the accounts that the cluster is missing.")
 @json_option
 def restore(
     folder: Path,
@@ -99,9 +107,9 @@ def restore(
     accounts: bool,
     as_json: bool,
 ) -> None:
-    """Bring the backup in FOLDER into a cluster that does not have its topics.
+    """Restore the backup in FOLDER into a cluster that does not have its topics.
 
-    After an interruption the same command goes on. Nobody else may send to these topics meanwhile.
+    Do not send to these topics during the restore. To resume an interrupted restore, run the same command again.
     """
     run_async(
         partial(_restore, folder, namesrv, topics, read_properties(brokers, "--broker"), rewind, accounts, as_json)
@@ -137,15 +145,16 @@ async def _restore(
     seconds = trio.current_time() - begun
     _report_ahead(done.ahead)
     if done.deleted_accounts:
-        echo(f"not restored: the accounts {', '.join(done.deleted_accounts)}, which were deleted since", err=True)
+        echo(f"not restored: accounts deleted since the backup: {', '.join(done.deleted_accounts)}", err=True)
     _left_out("not restored", done.left_out, done.waiting, done.undecided, topics)
     if as_json:
         print_json({**asdict(done), "seconds": round(seconds, 2)})
         return
-    before = f" ({done.before:,} were there)" if done.before else ""
+    before = f" ({done.before:,} already present)" if done.before else ""
     echo(
-        f"{done.messages:,} messages{before} of {done.topics} topics, {done.delayed:,} delayed ones,"
-        f" and {max(0, done.groups - len(done.ahead))} consumer groups where they stood: {seconds:.1f} s"
+        f"restored {plural(done.messages, 'message')}{before} in {plural(done.topics, 'topic')}, "
+        f"{plural(done.delayed, 'delayed message')}, and the offsets of "
+        f"{plural(max(0, done.groups - len(done.ahead)), 'consumer group')} in {seconds:.1f} s"
     )
     _report_parts(done.schedules, done.cuts, done.accounts)
 
@@ -156,7 +165,11 @@ async def _restore(
 @namesrv_option
 @_topics
 @click.option(
-    "--broker", "brokers", multiple=True, metavar="OLD=NEW", help="NEW takes over from OLD.  [default: the same names]"
+    "--broker",
+    "brokers",
+    multiple=True,
+    metavar="OLD=NEW",
+    help="Mirror broker OLD to broker NEW. Repeatable.  [default: same names]",
 )
 @_rewind
 @click.option(
@@ -164,9 +177,13 @@ async def _restore(
     "quiet_s",
     type=click.FloatRange(1.0),
     metavar="SECONDS",
-    help="End when everything is copied and nothing has come for so long.  [default: go on until Ctrl-C]",
+    help="Exit once everything is copied and the source has been idle for this long.  [default: run until Ctrl-C]",
 )
-@click.option("--accounts", is_flag=True, help="First copy the accounts that the destination lacks. Needs an admin.")
+@click.option(
+    "--accounts",
+    is_flag=True,
+    help="First copy the accounts that the destination is missing. Requires an admin account.",
+)
 @json_option
 def mirror(
     file: Path,
@@ -179,10 +196,11 @@ def mirror(
     accounts: bool,
     as_json: bool,
 ) -> None:
-    """Copy a running cluster into another one and go on with what comes; FILE remembers how far it is.
+    """Continuously copy a running cluster to another, saving progress in FILE.
 
-    Consumer groups are put where they stand at the source until they have members here. To switch: stop the producers
-    and consumers of the source, wait for the end, start them here. After an interruption the same command goes on.
+    A consumer group's offsets follow the source until the group has members at the destination. To cut over, stop the
+    source's producers and consumers, wait for the mirror to finish, then start them against the destination. To resume
+    an interrupted mirror, run the same command again.
     """
     pairs = read_properties(brokers, "--broker")
     run_async(partial(_mirror, file, source, namesrv, topics, pairs, rewind, quiet_s, accounts, as_json))
@@ -205,15 +223,18 @@ async def _mirror(
     from trimq.backup.mirror import Mirror, Mirrored
 
     def report(now: Mirrored) -> None:
-        echo(f"{now.copied:,} messages copied, {now.behind:,} to come, {now.groups} consumer groups", err=True)
+        echo(
+            f"{plural(now.copied, 'message')} copied, {now.behind:,} remaining, {plural(now.groups, 'consumer group')}",
+            err=True,
+        )
         if now.trouble:
             echo(f"waiting for the source: {now.trouble}", err=True)
 
     if accounts:
         async with trimq.connect(source) as old, trimq.connect(namesrv) as new:
             copied = await copy_accounts(old, new)
-        kept = f"; left as they are at the destination: {', '.join(copied.kept)}" if copied.kept else ""
-        echo(f"{len(copied.created):,} accounts copied{kept}", err=True)
+        kept = f"; left unchanged at the destination: {', '.join(copied.kept)}" if copied.kept else ""
+        echo(f"{plural(len(copied.created), 'account')} copied{kept}", err=True)
     async with trimq.connect(source) as old, trimq.connect(namesrv) as new:
         done = await Mirror(old, new, file, topics, brokers, rewind=rewind).run(report, quiet_s)
     if accounts:
@@ -221,36 +242,43 @@ async def _mirror(
     if as_json:
         print_json(asdict(done))
     else:
-        echo(f"{done.copied:,} messages copied, and {done.groups} consumer groups stand where they stood: switch now")
+        echo(
+            f"{plural(done.copied, 'message')} copied, offsets of {plural(done.groups, 'consumer group')} "
+            "synchronized: ready to cut over"
+        )
     _report_ahead(done.ahead)
     _left_out("not copied", done.left_out, done.waiting, done.undecided, topics)
     if done.unsettled_pops:
-        echo("not copied: popped messages that were not acknowledged, until their invisible time ends", err=True)
+        echo("not copied: popped messages that are unacknowledged and still invisible", err=True)
     if done.waiting or done.undecided or done.unsettled_pops:
-        echo("keep the source running: the same command copies them once they are in their topics", err=True)
+        echo("keep the source running, and run this command again to copy them once they are in their topics", err=True)
     if done.expired:
-        fail(f"{done.expired:,} messages expired at the source before they were copied")
+        fail(f"{plural(done.expired, 'message')} expired at the source before being copied")
 
 
 def _report_ahead(groups: list[str]) -> None:
     if groups:
-        echo(f"kept the higher offsets of {', '.join(groups)}: --rewind moves them back", err=True)
+        echo(f"kept the higher offsets of {', '.join(groups)}: pass --rewind to move them back", err=True)
 
 
-def _report_parts(schedules: int, cuts: int, accounts: int) -> None:
-    counts = {"schedules": schedules, "cuts": cuts, "accounts": accounts}
+def _report_parts(schedules: int, savepoints: int, accounts: int) -> None:
+    counts = {"schedule": schedules, "savepoint": savepoints, "account": accounts}
     if any(counts.values()):
-        echo(f"with {', '.join(f'{count:,} {name}' for name, count in counts.items() if count)}")
+        echo(f"with {', '.join(plural(count, name) for name, count in counts.items() if count)}")
 
 
 def _left_out(what: str, parts: list[str], waiting: int, undecided: int, topics: tuple[str, ...]) -> None:
+    from trimq.backup.catalog import SAVEPOINTS
+
     if parts:
-        echo(f"{what}: {', '.join(parts)}", err=True)
+        names = sorted("savepoints" if part == SAVEPOINTS else part for part in parts)
+        echo(f"{what}: {', '.join(names)}", err=True)
     if waiting:
-        echo(f"{what}: {waiting:,} messages that wait for their time", err=True)
+        echo(f"{what}: {plural(waiting, 'delayed message')}", err=True)
     if undecided:
-        echo(f"{what}: up to {undecided:,} messages of undecided transactions", err=True)
+        echo(f"{what}: up to {plural(undecided, 'message')} in open transactions", err=True)
     if topics:
         echo(
-            f"{what}: retries of push consumers and dead letters, unless -t names %RETRY%GROUP and %DLQ%GROUP", err=True
+            f"{what}: push consumer retries and dead letters, unless selected with -t %RETRY%GROUP and -t %DLQ%GROUP",
+            err=True,
         )

@@ -1,4 +1,4 @@
-"""`trimq bench`: measure a running cluster, and print the figures as a table or JSON."""
+"""`trimq bench`: benchmark a running cluster, and print the results as a table or JSON."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from trimq.admin.plural import plural
 from trimq.cli.output import (
     cancel_on_signal,
     echo,
@@ -21,15 +22,16 @@ from trimq.cli.output import (
 )
 
 _topic: Callable[[Any], Any] = click.option(
-    "--topic", help="A topic that exists already is kept, with the benchmark's messages.  [default: a temporary one]"
+    "--topic",
+    help="Topic to use. An existing topic is kept, including the benchmark's messages.  [default: a temporary topic]",
 )
 
 
 @click.group()
 def bench() -> None:
-    """Measure a running cluster.
+    """Benchmark a running cluster.
 
-    The topics and consumer groups that a benchmark creates are deleted when it ends, also after Ctrl-C.
+    Topics and consumer groups that a benchmark creates are deleted when it ends, even after Ctrl-C.
     """
 
 
@@ -55,7 +57,9 @@ def _run(namesrv: str, topics: Sequence[str], groups: Sequence[str], measure: Ca
 @namesrv_option
 @_topic
 @click.option("--queues", type=click.IntRange(1), default=4, show_default=True, help="Queues per replica group.")
-@click.option("--seconds", type=click.FloatRange(0.1), default=5.0, show_default=True, help="Per workload.")
+@click.option(
+    "--seconds", type=click.FloatRange(0.1), default=5.0, show_default=True, help="Duration of each workload."
+)
 @json_option
 def produce(namesrv: str, topic: str | None, queues: int, seconds: float, as_json: bool) -> None:
     """Measure the throughput and latency of sends."""
@@ -77,7 +81,7 @@ def produce(namesrv: str, topic: str | None, queues: int, seconds: float, as_jso
         print_json(rows)
         return
     print_table(
-        ["body bytes", "how", "messages/s", "MB/s", "p50 ms", "p99 ms"],
+        ["body bytes", "workload", "messages/s", "MB/s", "p50 ms", "p99 ms"],
         [
             [
                 row.workload.body_bytes, row.workload.name, round(row.per_second), f"{row.mb_per_second:.2f}",
@@ -85,7 +89,7 @@ def produce(namesrv: str, topic: str | None, queues: int, seconds: float, as_jso
             ]
             for row in found
         ],
-        title=f"produce to {namesrv}, {queues} queues a group",
+        title=f"produce to {namesrv}, {plural(queues, 'queue')} per replica group",
     )  # fmt: skip
 
 
@@ -100,7 +104,7 @@ def produce(namesrv: str, topic: str | None, queues: int, seconds: float, as_jso
     show_default=True,
     help="Messages per second. Repeatable.",
 )
-@click.option("--seconds", type=click.FloatRange(0.1), default=5.0, show_default=True, help="Per rate.")
+@click.option("--seconds", type=click.FloatRange(0.1), default=5.0, show_default=True, help="Duration of each rate.")
 @click.option("--bytes", "body_bytes", type=click.IntRange(8), default=1024, show_default=True)
 @json_option
 def latency(
@@ -126,7 +130,7 @@ def latency(
     print_table(
         [name.replace("_", " ") for name in rows[0]],
         [[f"{value:,.2f}" if isinstance(value, float) else value for value in row.values()] for row in rows],
-        title=f"from due to consumed, {namesrv}",
+        title=f"latency from scheduled send to consumption, {namesrv}",
     )
 
 

@@ -1,4 +1,4 @@
-"""`trimq certs`: a private certificate authority, and certificates for a cluster."""
+"""`trimq certs`: create a private certificate authority and certificates for a cluster."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ __all__ = ["certs"]
 def certs(directory: Path, hosts: tuple[str, ...]) -> None:
     """Create or renew TLS certificates.
 
-    Each HOST is a name or address by which clients reach a server. DIRECTORY gets HOST.pem and HOST.key for each, and a
-    certificate authority (ca.pem, ca.key) unless it has one.
+    Each HOST is a name or address that clients use to reach a server. Writes HOST.pem and HOST.key for each to
+    DIRECTORY, and creates a certificate authority (ca.pem, ca.key) there if none exists.
     """
     try:
         issue(directory, list(hosts))

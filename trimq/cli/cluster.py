@@ -44,7 +44,7 @@ class _Commands(click.Group):
         return list(self.commands)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """For `deploy/run3.sh`, which passes `--root` first, the default command is `up`."""
+        """Default to the `up` command for `deploy/run3.sh`, which passes `--root` first."""
         at = 0
         while args[at : at + 1] == ["--root"]:
             at += 2
@@ -52,11 +52,11 @@ class _Commands(click.Group):
             args = [*args[:at], "up", *args[at:]]
         return super().parse_args(ctx, args)
 
-    def invoke(self, ctx: click.Context) -> Any:  # Any: click's own
+    def invoke(self, ctx: click.Context) -> Any:  # Any: as in click
         try:
             return super().invoke(ctx)
         except (ClusterError, TrimqError, OSError) as error:
-            echo(*f"trimq: {error}".splitlines(), err=True)  # it may end with lines of a log
+            echo(*f"trimq: {error}".splitlines(), err=True)  # may end with log lines
             ctx.exit(1)
         except KeyboardInterrupt:
             ctx.exit(INTERRUPTED)
@@ -108,7 +108,7 @@ def _load(directory: Path, base_port: int | None) -> LocalCluster:
 @click.option(
     "--base-port",
     type=click.IntRange(0, 64_000),
-    help=f"The name server's port; the nodes use ports above it. 0 picks free ones.  [default: {DEFAULT_BASE_PORT}]",
+    help=f"Name server port. The nodes use higher ports, and 0 picks free ones.  [default: {DEFAULT_BASE_PORT}]",
 )
 @click.option("--groups", type=click.IntRange(1, 20), default=3, show_default=True, help="Number of replica groups.")
 @click.option(
@@ -116,7 +116,7 @@ def _load(directory: Path, base_port: int | None) -> LocalCluster:
     type=click.Choice(list(ACKNOWLEDGED_BY)),
     default="raft",
     show_default=True,
-    help="Replicate through Raft, or from a master to slaves.",
+    help="Replication strategy: Raft, or master-slave (sync or async).",
 )
 @click.option(
     "--flush",
@@ -126,7 +126,9 @@ def _load(directory: Path, base_port: int | None) -> LocalCluster:
     help="Whether an acknowledgement waits for fsync.",
 )
 @click.option("--no-demo", is_flag=True, help=f"Do not send and consume {DEMO_MESSAGES:,} test messages.")
-@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="A broker setting for a new cluster.")
+@click.option(
+    "--set", "settings", multiple=True, metavar="KEY=VALUE", help="Broker setting for a new cluster. Repeatable."
+)
 @click.pass_context
 def up(
     ctx: click.Context,
@@ -138,10 +140,10 @@ def up(
     no_demo: bool,
     settings: tuple[str, ...],
 ) -> None:
-    """Start the cluster, or those of its nodes that are down."""
+    """Start the cluster, or any of its nodes that are down."""
     extra = {key.strip(): value.strip() for key, value in read_properties(settings, "--set").items()}
     if not all(extra) or not all(extra.values()):
-        fail("--set needs KEY=VALUE", 2)
+        fail("--set requires KEY=VALUE", 2)
     if (directory / STATE_FILE).exists():
         cluster = _load(directory, base_port)
         _check_unchanged(ctx, cluster, extra)
@@ -167,7 +169,7 @@ def up(
 
 
 def _check_unchanged(ctx: click.Context, cluster: LocalCluster, extra: dict[str, str]) -> None:
-    """Refuse options that an existing cluster would ignore."""
+    """Reject options that an existing cluster would ignore."""
     existing = {"groups": len(cluster.groups), "strategy": cluster.strategy, "flush": cluster.flush}
     changed = [
         f"--{name}"
@@ -199,7 +201,7 @@ async def _wait_until_up(cluster: LocalCluster, demo: bool) -> dict[str, Observe
             else:
                 reason = ""
             if reason:
-                raise ClusterError(f"the test messages failed (--no-demo skips them): {reason}")
+                raise ClusterError(f"sending and consuming test messages failed (pass --no-demo to skip): {reason}")
         return await observe(client, cluster)
 
 
@@ -240,8 +242,8 @@ async def _send_and_consume(cluster: LocalCluster) -> None:
 def status(cluster: LocalCluster, as_json: bool) -> None:
     """Show the leaders and each replica's progress.
 
-    The exit status is 1 if a replica group has no leader, the name server is down, or a running replica does not
-    report its state.
+    Exits with status 1 if a replica group has no leader, the name server is down, or a running replica does not report
+    its state.
     """
     groups = query(cluster)
     if as_json:
@@ -250,11 +252,11 @@ def status(cluster: LocalCluster, as_json: bool) -> None:
     else:
         _print_status(cluster, groups)
         echo(", ".join(f"{group.name} is {group.state}" for group in groups.values()))
-    problems = [] if name_server_responds(cluster) else ["the name server does not respond"]
+    problems = [] if name_server_responds(cluster) else ["the name server is not responding"]
     for group in groups.values():
         if group.state == "unknown":
             refusal = next((each["detail"] for each in group.replicas.values() if each["role"] == "unknown"), "")
-            problems.append(f"the state of {group.name} is unknown: {refusal or 'a running replica does not respond'}")
+            problems.append(f"the state of {group.name} is unknown: {refusal or 'a running replica is not responding'}")
         elif group.leader is None:
             problems.append(f"{group.name} has no leader")
     if problems:
@@ -264,17 +266,17 @@ def status(cluster: LocalCluster, as_json: bool) -> None:
 @command.command()
 @_with_cluster
 @click.argument("victim", metavar="NODE|leader")
-@click.option("--group", help="The replica group whose leader is killed.  [default: broker-a]")
+@click.option("--group", help="Replica group whose leader to kill.  [default: broker-a]")
 def kill(cluster: LocalCluster, victim: str, group: str | None) -> None:
     """Kill a node, or the leader, with SIGKILL."""
     node = victim
     if victim == "leader":
         group = group or cluster.groups[0]
         if group not in cluster.groups:
-            raise ClusterError(f"there is no replica group {group!r}; there are {', '.join(cluster.groups)}")
+            raise ClusterError(f"replica group {group!r} does not exist; available: {', '.join(cluster.groups)}")
         leader = query(cluster)[group].leader
         if leader is None:
-            raise ClusterError(f"{group} has no leader at the moment")
+            raise ClusterError(f"{group} currently has no leader")
         node = leader
     cluster.kill(node)
     echo(f"killed {node}")
@@ -288,7 +290,7 @@ command.add_command(drill)
 def down(cluster: LocalCluster) -> None:
     """Stop the cluster and keep its data."""
     cluster.stop()
-    echo(f"down; the data stays in {cluster.directory}")
+    echo(f"cluster stopped; data is kept in {cluster.directory}")
 
 
 @command.command()
@@ -299,7 +301,7 @@ def wipe(directory: Path, base_port: int | None) -> None:
     if not directory.exists():
         return
     if not (directory / STATE_FILE).exists():
-        raise ClusterError(f"{directory} has no {STATE_FILE}, so it is not deleted")
+        raise ClusterError(f"refusing to delete {directory}: it has no {STATE_FILE}")
     try:
         _load(directory, base_port).stop()
     except ClusterError as error:
@@ -310,7 +312,9 @@ def wipe(directory: Path, base_port: int | None) -> None:
 @command.command()
 @_with_cluster
 @click.argument("node", required=False)
-@click.option("--lines", type=click.IntRange(0), default=20, show_default=True, help="Lines to show of each log.")
+@click.option(
+    "--lines", type=click.IntRange(0), default=20, show_default=True, help="Number of lines to show from each log."
+)
 def logs(cluster: LocalCluster, node: str | None, lines: int) -> None:
     """Show the end of a node's log, or of all logs."""
     for name in [cluster.check_process(node)] if node else cluster.processes:
@@ -379,10 +383,10 @@ def _print_next_steps(ctx: click.Context, cluster: LocalCluster) -> None:
     steps = {
         f"{program} send -n {cluster.namesrv_address} orders hello": "send a message",
         f"{program} consume -n {cluster.namesrv_address} orders": "print messages",
-        f"{own} kill leader{where}": "another node takes over",
+        f"{own} kill leader{where}": "trigger a failover",
         f"{own} status{where}": "show the leaders",
         f"{own} drill --rounds 5{where}": "kill leaders under load",
-        f"{own} down{where}": "stop, and keep the data",
+        f"{own} down{where}": "stop and keep the data",
     }
     width = max(map(len, steps))
     echo("", "The cluster runs in the background. Try:")

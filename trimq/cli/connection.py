@@ -1,6 +1,7 @@
-"""Which cluster a command connects to, and as whom: a flag, else the environment, else the current context.
+"""Resolution of a command's cluster and credentials from flags, the environment or the current context, in that order.
 
-The library reads the login and the CA from the environment, so a context's are exported while the command runs.
+The library reads credentials and the CA from the environment, so a context's values are exported while the command
+runs.
 """
 
 from __future__ import annotations
@@ -43,12 +44,12 @@ def resolve(namesrv: str | None, named: str | None, environment: Mapping[str, st
     same_cluster = namesrv is None or _overlap(namesrv, context.namesrv)
     login = {"TRIMQ_USER": context.user, "TRIMQ_SECRET": context.secret} if context.user else {}
     ca = {"TRIMQ_CA": context.ca} if context.ca else {}
-    if named is not None:  # a flag outranks the environment
+    if named is not None:  # a flag takes precedence over the environment
         exports = login | ca
     elif same_cluster:
         exports = {} if environment.get("TRIMQ_USER") or environment.get("TRIMQ_SECRET") else login
         exports |= {} if environment.get("TRIMQ_CA") else ca
-    else:  # another cluster must not get this one's login
+    else:  # never send this context's credentials to another cluster
         exports = {}
     return Connection(context.namesrv if namesrv is None else namesrv, name if same_cluster else "", exports)
 
@@ -76,8 +77,8 @@ def _exported(variables: Mapping[str, str]) -> Iterator[None]:
 def _connect(ctx: click.Context, _: click.Parameter, namesrv: str | None) -> str | None:
     if ctx.resilient_parsing:  # shell completion
         return namesrv
-    if namesrv is not None and not namesrv.strip():  # as from an unset shell variable
-        raise click.BadParameter("it is empty")
+    if namesrv is not None and not namesrv.strip():  # such as an unset shell variable
+        raise click.BadParameter("must not be empty")
     try:
         connection = resolve(namesrv, ctx.meta.get(CONTEXT_FLAG), os.environ, Contexts.load())
     except BadInput as error:
@@ -88,22 +89,25 @@ def _connect(ctx: click.Context, _: click.Parameter, namesrv: str | None) -> str
 
 
 def use_context_of(namesrv: str) -> None:
-    """For a command that finds the address itself: log in with the context, if that is for this cluster."""
+    """Use the context's credentials if it is for this cluster. For commands that determine the address themselves."""
     ctx = click.get_current_context()
     try:
         _use(ctx, resolve(namesrv, ctx.meta.get(CONTEXT_FLAG), os.environ, Contexts.load()))
-    except BadInput as error:  # a broken context must not keep anybody from stopping a local cluster
-        click.echo(escape(f"warning: no context is used: {error}"), err=True)
+    except BadInput as error:  # a broken context must not prevent stopping a local cluster
+        click.echo(escape(f"warning: ignoring the context: {error}"), err=True)
 
 
 def _use(ctx: click.Context, connection: Connection) -> None:
     if "TRIMQ_SECRET" in connection.exports and os.name == "posix" and path().stat().st_mode & 0o077:
-        click.echo(escape(f"warning: other users can access {path()}, which has secrets: chmod 600 it"), err=True)
+        click.echo(
+            escape(f"warning: {path()} contains secrets but is accessible to other users: run chmod 600 on it"),
+            err=True,
+        )
     ctx.meta[_CONNECTION] = connection
     ctx.find_root().with_resource(_exported(connection.exports))
 
 
-def namesrv_option(command: Callable[..., Any]) -> Any:  # Any: as click's own decorators
+def namesrv_option(command: Callable[..., Any]) -> Any:  # Any: as in click's decorators
     """Add `-n` and `--context`. The command gets the resulting address as `namesrv`."""
     context = click.option(
         "--context",
@@ -120,6 +124,6 @@ def namesrv_option(command: Callable[..., Any]) -> Any:  # Any: as click's own d
 
 
 def target() -> str:
-    """The cluster of the running command, as a confirmation names it."""
+    """Return the running command's cluster, as shown in confirmation prompts."""
     connection: Connection = click.get_current_context().meta[_CONNECTION]
     return f"{connection.context} ({connection.namesrv})" if connection.context else connection.namesrv

@@ -16,15 +16,25 @@ PORT = 9881
 
 @click.command("console")
 @namesrv_option
-@click.option("--port", type=click.IntRange(0, 65535), default=PORT, show_default=True, help="0: any free one.")
+@click.option(
+    "--port",
+    type=click.IntRange(0, 65535),
+    default=PORT,
+    show_default=True,
+    help="Port to listen on; 0 picks a free one.",
+)
 @click.option("--bind", default="127.0.0.1", show_default=True, help="Address to listen on.")
 @click.option(
-    "--origin", "origins", multiple=True, metavar="URL", help="Another address of this page, as https://mq.example."
+    "--origin",
+    "origins",
+    multiple=True,
+    metavar="URL",
+    help="Additional URL at which the console is served, such as https://mq.example. Repeatable.",
 )
 def command(namesrv: str, port: int, bind: str, origins: tuple[str, ...]) -> None:
-    """Look at a cluster in a browser, and change it there.
+    """Run the web console for inspecting and managing a cluster.
 
-    A cluster without accounts is shown to browsers of this machine only; with accounts everybody logs in.
+    If the cluster has no accounts, only browsers on this machine may connect. Otherwise, every user must log in.
     """
     run_async(partial(_run, namesrv, port, bind, origins))
 
@@ -40,7 +50,8 @@ async def _run(namesrv: str, port: int, bind: str, origins: tuple[str, ...]) -> 
         except OSError as error:
             fail(f"cannot listen on {bind}:{port}: {error.strerror or error}; choose another port with --port")
         host = f"[{bind}]" if ":" in bind else bind
-        click.echo(f"console: http://{host}:{bound}/ (Ctrl-C ends it)")
-        with trio.open_signal_receiver(signal.SIGTERM) as signals:  # in good order: a drill has brokers to end
+        click.echo(f"console: http://{host}:{bound}/ (press Ctrl-C to stop)")
+        # shut down cleanly, so that a drill stops its brokers
+        with trio.open_signal_receiver(signal.SIGTERM) as signals:
             await anext(signals)
         nursery.cancel_scope.cancel()

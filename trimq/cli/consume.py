@@ -1,4 +1,4 @@
-"""`trimq consume`: print messages as they come, with or without a consumer group."""
+"""`trimq consume`: print messages as they arrive, with or without a consumer group."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import click
 
 from trimq.cli.message_json import format_line
-from trimq.cli.output import cancel_on_signal, echo, fail, namesrv_option, progress, read_time, run_async
+from trimq.cli.output import cancel_on_signal, echo, fail, namesrv_option, progress, queue_label, read_time, run_async
 
 if TYPE_CHECKING:
     import trimq
@@ -23,8 +23,8 @@ __all__ = ["command"]
 @click.argument("topic")
 @namesrv_option
 @click.option("-g", "--group", help="Consume as a member of this consumer group.")
-@click.option("-t", "--tag", default="*", help="Only these tags, as in 'paid || sent'.")
-@click.option("--sql", help='Only messages that match, as in "price > 10" (SQL92).')
+@click.option("-t", "--tag", default="*", help="Tag filter, such as 'paid || sent'.")
+@click.option("--sql", help='SQL92 filter, such as "price > 10".')
 @click.option("--key", help="Only messages with this key. Not with --group.")
 @click.option(
     "--from",
@@ -37,7 +37,7 @@ __all__ = ["command"]
 @click.option("--count", type=click.IntRange(1), metavar="N", help="Stop after N messages.")
 @click.option("--seconds", type=click.FloatRange(0.0), metavar="N", help="Stop after N seconds.")
 @click.option("--no-follow", is_flag=True, help="Stop at the end of the topic. Not with --group.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON lines, which send --from-json reads.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON lines, as read by send --from-json.")
 def command(
     topic: str,
     namesrv: str,
@@ -54,8 +54,8 @@ def command(
 ) -> None:
     """Print the messages of TOPIC.
 
-    Without --group it only reads, and no offsets change. With --group it joins that consumer group and acknowledges
-    each message that it prints; TOPIC may then be a pattern, as in 'orders-*'.
+    Without --group, messages are only read and no offsets change. With --group, the command joins that consumer group
+    and acknowledges each message that it prints. TOPIC may then be a pattern, such as 'orders-*'.
     """
     for option, value in (
         ("group", group),
@@ -65,20 +65,20 @@ def command(
         ("from", start),
         ("until", until),
     ):
-        if value is not None and not value.strip():  # as "$TAG" gives it when nobody has set TAG
-            fail(f"--{option} is empty: give it a value, or leave it out", 2)
+        if value is not None and not value.strip():  # such as "$TAG" when TAG is unset
+            fail(f"--{option} must not be empty", 2)
     if "*" in topic and not group:
-        fail(f"{topic} is a pattern, which is read with a group: add --group", 2)
+        fail(f"{topic} is a pattern, which requires --group", 2)
     if group and no_follow:
-        fail("--no-follow reads without a group: a group always waits for more", 2)
+        fail("--no-follow cannot be combined with --group", 2)
     if group and (key or until):
-        fail("--key and --until read without a group", 2)
+        fail("--key and --until cannot be combined with --group", 2)
     tag = _tags(tag)
     if sql and tag != "*":
-        fail("--sql and --tag exclude each other: write TAGS = 'paid' in the condition", 2)
+        fail("--sql cannot be combined with --tag: add TAGS = 'paid' to the condition instead", 2)
     begin = _position(start or ("last" if group else None))
     if group and isinstance(begin, datetime):
-        fail("--from TIME reads without a group; with one it is first or last", 2)
+        fail("with --group, --from must be first or last, not a time", 2)
     end = read_time(until, "--until") if until else None
     follow = not no_follow and not until
     run_async(partial(_consume, topic, namesrv, group, tag, sql, key, begin, end, count, seconds, follow, as_json))
@@ -106,11 +106,14 @@ async def _consume(
     from trimq.admin.session import open_session
     from trimq.errors import group_is_down
 
-    # Before --seconds starts to count: if it ran out first, a silent name server would look like an empty topic.
+    # Do this before --seconds starts counting, or an unresponsive name server could be mistaken for an empty topic.
     async with open_session(namesrv) as session:
         down = list((await session.cluster(topic="" if "*" in topic else topic)).missing)
     if down and follow:
-        echo(f"warning: replica group {', '.join(down)} is down: its messages come when it is back", err=True)
+        echo(
+            f"warning: replica group {', '.join(down)} is down: its messages will be delivered when it recovers",
+            err=True,
+        )
     wanted: trimq.Tag | trimq.Sql = trimq.Sql(sql) if sql else trimq.Tag(tag)
     left = math.inf if count is None else count
     with (
@@ -144,7 +147,7 @@ async def _consume(
 
 
 def _position(text: str | None) -> trimq.Start | datetime:
-    """First and last as they are; "now" is after the newest message, whatever the clocks of the brokers say."""
+    """Parse `--from`. "now" means after the newest message, regardless of the brokers' clocks."""
     import trimq
 
     word = (text or "first").strip().lower()
@@ -154,10 +157,10 @@ def _position(text: str | None) -> trimq.Start | datetime:
 
 
 def _tags(text: str) -> str:
-    """A tag expression as people type it: the wide bars of Chinese and Japanese keyboards are bars."""
+    """Normalize a tag expression, accepting the full-width bars of Chinese and Japanese keyboards."""
     tags = text.replace("｜", "|").strip()
     if "|" in tags.replace("||", ""):
-        fail(f"--tag {text}: two bars stand between tags, as in 'paid || sent'", 2)
+        fail(f"--tag {text}: separate tags with two bars, such as 'paid || sent'", 2)
     return tags
 
 
@@ -168,4 +171,4 @@ def _print(message: trimq.Received, as_json: bool, *, with_topic: bool = False) 
     text = message.body.decode("utf-8", "backslashreplace")
     tag = f" [{message.tag}]" if message.tag else ""
     topic = f"{message.topic} " if with_topic else ""
-    echo(f"{topic}{message.queue.group}:{message.queue.id}@{message.offset}{tag} {text}")
+    echo(f"{topic}{queue_label(message.queue.group, message.queue.id)}@{message.offset}{tag} {text}")

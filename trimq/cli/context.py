@@ -25,11 +25,11 @@ __all__ = ["context"]
 
 @click.group(cls=OrderedGroup)
 def context() -> None:
-    """Saved connections: a cluster's address, with a login and a CA if it needs them.
+    """Saved connections: a cluster's address, login and CA.
 
     Commands use the current context, or the one in --context or TRIMQ_CONTEXT. Flags (-n, --context) take precedence
-    over the environment (NAMESRV_ADDR, TRIMQ_USER, TRIMQ_SECRET, TRIMQ_CA), and that over the current context, whose
-    login and CA are used for its own address only.
+    over the environment (NAMESRV_ADDR, TRIMQ_USER, TRIMQ_SECRET, TRIMQ_CA), which takes precedence over the current
+    context. The current context's login and CA are used only for its own address.
 
     \b
     Example:
@@ -53,7 +53,7 @@ def _contexts(*, save: bool = False) -> Iterator[Contexts]:
 
 
 def _fields(name: str, contexts: Contexts) -> dict[str, object]:
-    """Everything but the secret."""
+    """Return a context's fields, except the secret."""
     each = contexts.get(name)
     return {
         "name": name,
@@ -83,10 +83,13 @@ def list_contexts(as_json: bool) -> None:
 @click.argument("name", required=False)
 @json_option
 def show(name: str | None, as_json: bool) -> None:
-    """Show a context (by default the current one), but not its secret."""
+    """Show a context, without its secret.
+
+    NAME defaults to the current context.
+    """
     with _contexts() as contexts:
         if name is None and not (name := os.environ.get("TRIMQ_CONTEXT") or contexts.current):
-            fail("there is no current context (trimq context list shows the saved ones)")
+            fail("no current context is set (see trimq context list)")
         fields = {**_fields(name, contexts), "file": str(path())}
     if as_json:
         print_json(fields)
@@ -98,7 +101,9 @@ def _login_options(command: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         json_option,
         click.option("--ca", metavar="FILE", help="Use TLS, and verify servers with this CA certificate."),
-        click.option("--secret-file", type=click.File("rb"), metavar="FILE", help="Read the secret; - for stdin."),
+        click.option(
+            "--secret-file", type=click.File("rb"), metavar="FILE", help="Read the secret from this file; - for stdin."
+        ),
         click.option("--user", metavar="ACCOUNT", help="Log in as this account. Prompts for its secret."),
     ):
         command = option(command)
@@ -110,19 +115,19 @@ def _login_options(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.option("-n", "--namesrv", required=True, metavar="HOST:PORT", help="Name server; separate several with ';'.")
 @_login_options
 def create(name: str, as_json: bool, **settings: Any) -> None:
-    """Save a context. The first one becomes the current one.
+    """Save a new context.
 
-    The secret is stored unencrypted, in a file that only you can read.
+    The first context becomes the current one. The secret is stored unencrypted, in a file that only you can read.
     """
     if not re.fullmatch(r"\w[\w.@-]{0,63}", name):
-        fail(f"{name!r} cannot be a context's name: use up to 64 letters, digits, '.', '@', '-' and '_'", 2)
+        fail(f"invalid context name {name!r}: use up to 64 letters, digits, '.', '@', '-' and '_'", 2)
     with _contexts(save=True) as contexts:
         if name in contexts.saved:
-            fail(f"the context {name} already exists (trimq context update {name} changes it)")
+            fail(f"context {name} already exists (change it with trimq context update {name})")
         contexts.current = contexts.current if contexts.saved else name
         contexts.saved[name] = _changed(Context(""), **settings)
-    hint = "and is now the current one" if contexts.current == name else f"(switch to it: trimq context use {name})"
-    _report(name, contexts, f"is saved {hint}", as_json)
+    hint = "and set as current" if contexts.current == name else f"(switch to it: trimq context use {name})"
+    _report(name, contexts, f"saved {hint}", as_json)
 
 
 @context.command()
@@ -130,32 +135,35 @@ def create(name: str, as_json: bool, **settings: Any) -> None:
 @click.option("-n", "--namesrv", metavar="HOST:PORT", help="Name server; separate several with ';'.")
 @_login_options
 def update(name: str, as_json: bool, **settings: Any) -> None:
-    """Change a context. An empty --user or --ca removes that setting."""
+    """Update a context.
+
+    An empty --user or --ca removes that setting.
+    """
     if all(value is None for value in settings.values()):
-        fail("nothing to change: give -n, --user, --secret-file or --ca", 2)
+        fail("nothing to change: pass -n, --user, --secret-file or --ca", 2)
     with _contexts(save=True) as contexts:
         contexts.saved[name] = _changed(contexts.get(name), **settings)
-    _report(name, contexts, "is updated", as_json)
+    _report(name, contexts, "updated", as_json)
 
 
 @context.command()
 @click.argument("name", required=False)
-@click.option("--none", is_flag=True, help="Use no context: connect to 127.0.0.1:9876 again.")
+@click.option("--none", is_flag=True, help="Unset the current context, and use 127.0.0.1:9876 again.")
 @json_option
 def use(name: str | None, none: bool, as_json: bool) -> None:
-    """Make a context the current one."""
+    """Set the current context."""
     if none == (name is not None):
-        raise click.UsageError("give either NAME or --none")
+        raise click.UsageError("specify either NAME or --none")
     with _contexts(save=True) as contexts:
         if name is not None:
             contexts.get(name)
         contexts.current = name or ""
     if name is not None:
-        _report(name, contexts, "is now the current one", as_json)
+        _report(name, contexts, "set as current", as_json)
     elif as_json:
         print_json(None)
     else:
-        echo("no context is current now")
+        echo("current context unset")
 
 
 @context.command()
@@ -163,18 +171,21 @@ def use(name: str | None, none: bool, as_json: bool) -> None:
 @yes_option
 @json_option
 def delete(name: str, yes: bool, as_json: bool) -> None:
-    """Delete a saved context. The cluster is not changed."""
+    """Delete a saved context.
+
+    The cluster is not affected.
+    """
     with _contexts() as contexts:
         deleted = contexts.get(name)
     if not yes:
-        confirm(f"Delete the context {name}{', with its copy of the secret' * bool(deleted.secret)}?")
+        confirm(f"Delete context {name}{', including its saved secret' * bool(deleted.secret)}?")
     with _contexts(save=True) as contexts:
         contexts.saved.pop(name, None)
         contexts.current = "" if contexts.current == name else contexts.current
     if as_json:
         print_json({"name": name, "deleted": True})
     else:
-        echo(f"context {name} is deleted")
+        echo(f"context {name} deleted")
 
 
 def _report(name: str, contexts: Contexts, outcome: str, as_json: bool) -> None:
@@ -196,7 +207,7 @@ def _changed(
     if user is not None or secret_file is not None:
         user = old.user if user is None else user.strip()
         if secret_file is not None and not user:
-            fail("--secret-file needs --user", 2)
+            fail("--secret-file requires --user", 2)
         new = replace(new, user=user, secret=user and _read_secret(user, secret_file))
     return new
 
@@ -210,7 +221,7 @@ def _valid_address(namesrv: str) -> str:
     except ValueError:
         valid = False
     if not valid:
-        fail(f"-n {namesrv}: expected HOST:PORT, as in 127.0.0.1:9876", 2)
+        fail(f"-n {namesrv}: expected HOST:PORT, such as 127.0.0.1:9876", 2)
     return namesrv.strip()
 
 
@@ -221,15 +232,15 @@ def _valid_ca(file: str) -> str:
     try:
         client_context(absolute)
     except OSError as error:
-        fail(f"--ca {file} cannot be used: {error.strerror or error}", 2)
+        fail(f"cannot use --ca {file}: {error.strerror or error}", 2)
     return absolute
 
 
 def _read_secret(user: str, file: IO[bytes] | None) -> str:
     if file is None:
         if not sys.stdin.isatty():
-            fail("there is no terminal to ask for the secret: use --secret-file FILE, or - for standard input", 2)
-        secret: str = click.prompt(f"Secret of {user}", hide_input=True, err=True)
+            fail("cannot prompt for the secret without a terminal: use --secret-file FILE, or - for standard input", 2)
+        secret: str = click.prompt(f"Secret for {user}", hide_input=True, err=True)
         return secret
     try:
         secret = decode(file.read(4096)).strip()

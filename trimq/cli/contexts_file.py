@@ -16,13 +16,13 @@ __all__ = ["Context", "Contexts", "path"]
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """How to connect to one cluster."""
+    """The connection settings for one cluster."""
 
     namesrv: str
     user: str = ""
     secret: str = field(default="", repr=False)
     ca: str = ""
-    """The absolute path of the CA certificate; empty for plain text."""
+    """The absolute path of the CA certificate, or empty to connect without TLS."""
 
 
 def path() -> Path:
@@ -36,7 +36,7 @@ class Contexts:
 
     @classmethod
     def load(cls) -> Contexts:
-        """Raises `BadInput` if the file exists and cannot be used."""
+        """Load the saved contexts. Raises `BadInput` if the file exists but is invalid or unreadable."""
         file = path()
         if not os.path.exists(file):
             return cls()
@@ -49,26 +49,28 @@ class Contexts:
         except (OSError, ValueError) as error:
             raise _unusable(getattr(error, "strerror", None) or str(error)) from None
         except (TypeError, AttributeError, RecursionError):
-            raise _unusable("a context has the keys namesrv, user, secret and ca") from None
+            raise _unusable(
+                "each context must have namesrv, and may have only user, secret and ca in addition"
+            ) from None
         values = [current, *(value for each in saved.values() for value in asdict(each).values())]
         if not all(isinstance(value, str) and "\0" not in value for value in values):
-            raise _unusable("its values must be strings")
+            raise _unusable("all values must be strings")
         if current and current not in saved:
-            raise _unusable(f"the current context {current} is not in it")
+            raise _unusable(f"the current context {current} is not defined")
         return cls(saved, current)
 
     def get(self, name: str) -> Context:
-        """Raises `BadInput` for an unknown name."""
+        """Return a context. Raises `BadInput` if it does not exist."""
         if name not in self.saved:
-            advice = f"saved: {', '.join(self.saved)}" if self.saved else "save one with trimq context create"
-            raise BadInput(f"there is no context {name}", advice=advice)
+            advice = f"available: {', '.join(self.saved)}" if self.saved else "save one with trimq context create"
+            raise BadInput(f"context {name} does not exist", advice=advice)
         return self.saved[name]
 
     def save(self) -> None:
         """Replace the file atomically. Raises `OSError`."""
         import tempfile
 
-        file = path().resolve()  # a link into a dotfiles repository stays one
+        file = path().resolve()  # preserve a symlink, such as into a dotfiles repository
         file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         stored = {"current": self.current, "contexts": {name: asdict(each) for name, each in self.saved.items()}}
         descriptor, temporary = tempfile.mkstemp(dir=file.parent, prefix=f".{file.name}.")  # mode 0600
@@ -83,4 +85,4 @@ class Contexts:
 
 
 def _unusable(reason: str) -> BadInput:
-    return BadInput(f"{path()} cannot be used: {reason}", advice="repair or delete it")
+    return BadInput(f"cannot use {path()}: {reason}", advice="repair or delete it")

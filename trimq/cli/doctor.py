@@ -9,7 +9,7 @@ from functools import partial
 import click
 
 from trimq.admin.doctor import examine
-from trimq.cli.output import echo, json_option, namesrv_option, print_json, run_async
+from trimq.cli.output import echo, echo_wrapped, json_option, namesrv_option, print_json, run_async
 
 __all__ = ["doctor"]
 
@@ -18,10 +18,10 @@ __all__ = ["doctor"]
 @namesrv_option
 @json_option
 def doctor(namesrv: str, as_json: bool) -> None:
-    """Find problems in a cluster, and suggest what to do.
+    """Check a cluster for problems and suggest fixes.
 
-    It checks replicas, disks, clocks, versions, consumers, growing lag and new dead letters. The exit status is 1 if it
-    finds a problem, or if a check could not be made.
+    Checks replicas, disks, clocks, versions, consumers, growing lag and new dead letters. Exits with status 1 if it
+    finds a problem or a check could not run.
     """
     run_async(partial(_doctor, namesrv, as_json))
 
@@ -32,8 +32,11 @@ async def _doctor(namesrv: str, as_json: bool) -> None:
         print_json([asdict(each) for each in findings])
     else:
         for each in findings:
-            echo(f"{each.state}: {each.what}", f"  {each.seen}", f"  next: {each.next}", "")
+            echo_wrapped(f"{each.state}: ", each.what)
+            echo_wrapped("  ", each.seen)
+            echo_wrapped("  next: ", each.next)
+            echo()
         if not findings:
-            echo("nothing is wrong")
+            echo("no problems found")
     if findings:
         sys.exit(1)

@@ -20,7 +20,7 @@ from trimq.testing.drill import FAULTS
     show_default=True,
     help="Directory with the cluster's configuration, data and logs.",
 )
-@click.option("--base-port", type=int, help="The name server's port in a new cluster.  [default: a free one]")
+@click.option("--base-port", type=int, help="Name server port for a new cluster.  [default: a free port]")
 @click.option("--rounds", type=click.IntRange(1), default=20, show_default=True, help="Number of faults to inject.")
 @click.option(
     "--fault",
@@ -30,13 +30,13 @@ from trimq.testing.drill import FAULTS
     metavar="FAULT",
     help=f"One of {', '.join(FAULTS)}.",
 )
-@click.option("--rate", type=click.IntRange(1), default=2000, show_default=True, help="Messages per second in total.")
+@click.option("--rate", type=click.IntRange(1), default=2000, show_default=True, help="Total messages per second.")
 @click.option("--seed", type=int, default=1, show_default=True, help="Seed for the timing of the faults.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 def drill(directory: Path, base_port: int | None, rounds: int, fault: str, rate: int, seed: int, as_json: bool) -> None:
-    """Inject faults under load, and check for lost messages.
+    """Inject faults under load and check for lost messages.
 
-    Starts a local cluster if none is running. The exit status is 0 if all checks passed, 1 if a message was lost,
+    Starts a local cluster if none is running. Exits with status 0 if all checks passed, 1 if a message was lost,
     duplicated or reordered, and 2 if the run was inconclusive.
     """
     from trimq.testing.drill.runner import run_drill
@@ -47,7 +47,7 @@ def drill(directory: Path, base_port: int | None, rounds: int, fault: str, rate:
             directory, base_port=base_port, rounds=rounds, fault=fault, rate=rate, seed=seed, as_json=as_json
         )
     except ClusterError as error:
-        echo(*f"trimq: {error}".splitlines(), err=True)  # it may end with lines of a log
+        echo(*f"trimq: {error}".splitlines(), err=True)  # may end with log lines
         status = 2
     except KeyboardInterrupt:
         status = INTERRUPTED

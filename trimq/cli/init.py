@@ -1,4 +1,4 @@
-"""`trimq init`: the files for a secured cluster on separate machines."""
+"""`trimq init`: generate the files for a secure cluster on separate machines."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ __all__ = ["init"]
     type=click.Path(file_okay=False, path_type=Path),
     default="trimq-cluster",
     show_default=True,
-    help="Where to write the files. It must be new or empty.",
+    help="Output directory. Must be new or empty.",
 )
 def init(hosts: tuple[str, ...], directory: Path) -> None:
-    """Write the files for a cluster on three machines.
+    """Generate the files for a secure three-machine cluster.
 
-    Each HOST is the name or IP address by which clients and the other machines reach a machine. The cluster replicates
-    through Raft, and requires TLS and a login. Nothing is started, and no machine is contacted.
+    Each HOST is the name or IP address that clients and the other machines use to reach a machine. The cluster
+    replicates with Raft, and requires TLS and authentication. Nothing is started, and no machine is contacted.
     """
     try:
         machines = write_cluster(directory, hosts)

@@ -1,4 +1,4 @@
-"""A message as one line of JSON: what `trimq consume --json` prints and `trimq send --from-json` reads."""
+"""The JSON lines format that `trimq consume --json` prints and `trimq send --from-json` reads."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class _Line(msgspec.Struct, forbid_unknown_fields=True):
     priority: int | None = None
     flag: Annotated[int, msgspec.Meta(ge=-(1 << 31), lt=1 << 31)] = 0
     properties: dict[str, str] = msgspec.field(default_factory=dict)
-    # These describe where the original was stored. The copy gets its own.
+    # These describe where the original was stored, and are ignored.
     id: Any = None
     topic: Any = None
     group: Any = None
@@ -61,17 +61,17 @@ _decode = msgspec.json.Decoder(_Line).decode
 
 
 def parse_line(line: bytes, topic: str) -> Message:
-    """A new message for `topic` with the line's content. Raises `BadInput`."""
+    """Build a new message for `topic` from a JSON line. Raises `BadInput`."""
     try:
         found = _decode(line)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-        raise BadInput(f"it is not a line of trimq consume --json: {error}") from None
+        raise BadInput(f"not in the format of trimq consume --json: {error}") from None
     if found.body_base64 is not None:
         body = found.body_base64
     elif found.body is not None:
         body = found.body.encode()
     else:
-        raise BadInput("it has neither body nor body_base64")
+        raise BadInput("missing body or body_base64")
     return Message(
         topic=topic,
         body=body,
@@ -86,7 +86,7 @@ def parse_line(line: bytes, topic: str) -> Message:
 
 
 def is_message(line: bytes) -> bool:
-    """Whether `format_line` seems to have written this."""
+    """Return whether a line appears to have been written by `format_line`."""
     try:
         return _decode(line).stored_at is not None
     except (msgspec.DecodeError, UnicodeError, RecursionError):

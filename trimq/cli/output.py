@@ -1,10 +1,10 @@
-"""Common parts of commands: options, output as a table or JSON, and errors as one line with an exit status.
+"""Helpers shared by all commands: options, table and JSON output, and error handling.
 
-Commands print a table for people, or one JSON document for programs (`--json`). rich is imported only when a table is
-drawn, and only decorates on a terminal: piped output is plain columns.
+Commands print a table, or one JSON document with `--json`. rich is imported only when a table is drawn on a terminal.
+Piped output is plain columns.
 
-`run_async` runs an async command. Errors print one clear line and no traceback. Exit statuses: 0 done, 1 it failed (the
-line says why and what to do), 2 wrong usage (click's), 130 interrupted.
+`run_async` runs an async command, and prints an error as one line without a traceback. The exit status is 0 for
+success, 1 for failure, 2 for a usage error (as in click), and 130 if interrupted.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import click
 
 from trimq.cli.connection import namesrv_option
 from trimq.escape import escape, safe_json
+from trimq.message.names import LOGICAL_GROUP
 
 if TYPE_CHECKING:
     from trimq.client.client import Client
@@ -27,9 +28,11 @@ if TYPE_CHECKING:
 __all__ = [
     "INTERRUPTED",
     "body_fields",
+    "broker_label",
     "cancel_on_signal",
     "confirm",
     "echo",
+    "echo_wrapped",
     "fail",
     "json_option",
     "namesrv_option",
@@ -37,6 +40,7 @@ __all__ = [
     "print_json",
     "print_table",
     "progress",
+    "queue_label",
     "read_properties",
     "read_time",
     "run_async",
@@ -52,16 +56,45 @@ yes_option: Callable[[Any], Any] = click.option("-y", "--yes", is_flag=True, hel
 
 INTERRUPTED = 130
 CLIPPED_MIN = 16
-"""A narrower column would say nothing."""
+"""The minimum useful width of a clipped column."""
 
 
 def echo(*lines: str, err: bool = False) -> None:
-    """Print each argument as exactly one line. Commands print through this, since text may come from any client."""
+    """Print each argument as exactly one escaped line. All output goes through this, as text may come from clients."""
     click.echo("\n".join(map(escape, lines)), err=err)
 
 
+def echo_wrapped(label: str, text: str) -> None:
+    """Print `label` and `text` as one line. On a terminal, wrap it to the width and indent it past the label."""
+    if not sys.stdout.isatty():
+        echo(label + text)
+        return
+    from shutil import get_terminal_size
+    from textwrap import wrap
+
+    lines = wrap(
+        escape(text),
+        get_terminal_size().columns,
+        initial_indent=label,
+        subsequent_indent=" " * len(label),
+        break_long_words=False,  # keep names, addresses and options whole, for copying
+        break_on_hyphens=False,
+    )
+    echo(*lines or [label])
+
+
+def broker_label(broker: str) -> str:
+    """Return a queue's replica group for display, or "logical" for a logical queue, which has no permanent one."""
+    return "logical" if broker == LOGICAL_GROUP else broker
+
+
+def queue_label(broker: str, number: int) -> str:
+    """Return a queue's name for tables and options, such as `broker-a:0` or `logical:3`."""
+    return f"{broker_label(broker)}:{number}"
+
+
 def body_fields(body: bytes) -> dict[str, str]:
-    """A message body for JSON: `body` as text, and `body_base64` if the bytes are not valid UTF-8."""
+    """Return a body's JSON fields: `body` as text, plus `body_base64` if the bytes are not valid UTF-8."""
     try:
         return {"body": body.decode()}
     except UnicodeDecodeError:
@@ -69,12 +102,12 @@ def body_fields(body: bytes) -> dict[str, str]:
 
 
 def print_json(value: object) -> None:
-    """One JSON document on standard output."""
+    """Print one JSON document to standard output."""
     click.echo(safe_json(value, indent=2 if sys.stdout.isatty() else None))
 
 
 def print_fields(fields: Mapping[str, object]) -> None:
-    """One aligned `name: value` line for each field that has a value."""
+    """Print an aligned `name: value` line for each field that has a value."""
     shown = {name: value for name, value in fields.items() if value not in (None, "")}
     width = max(map(len, shown), default=0) + 1
     for name, value in shown.items():
@@ -84,7 +117,7 @@ def print_fields(fields: Mapping[str, object]) -> None:
 def print_table(
     columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str = "", clip: bool = False
 ) -> None:
-    """Columns on standard output; numbers are right-aligned. `clip` shortens the last one to fit a terminal."""
+    """Print a table with numbers right-aligned. `clip` shortens the last column to fit the terminal."""
     cells = [["" if cell is None else escape(str(cell)) for cell in row] for row in rows]
     title = escape(title)
     numeric = [bool(cells) and all(_is_number(row[at]) for row in cells) for at in range(len(columns))]
@@ -93,9 +126,9 @@ def print_table(
         from shutil import get_terminal_size
 
         width = get_terminal_size().columns
-        if clip and (room := width - sum(widths[:-1]) - 2 * (len(widths) - 1)) >= CLIPPED_MIN:
-            cells = [[*row[:-1], _clipped(row[-1], room)] for row in cells]
-            widths[-1] = min(widths[-1], room)
+        if clip and (available := width - sum(widths[:-1]) - 2 * (len(widths) - 1)) >= CLIPPED_MIN:
+            cells = [[*row[:-1], _clipped(row[-1], available)] for row in cells]
+            widths[-1] = min(widths[-1], available)
         if cells and len(columns) > 3 and sum(widths) + 2 * (len(widths) - 1) > width:
             _list(columns, cells, width, title)
         else:
@@ -108,9 +141,9 @@ def print_table(
 
 @contextmanager
 def progress(what: str, total: int | None = None, *, shown: bool = True) -> Iterator[Callable[[int], None]]:
-    """A bar on standard error while the block runs; nothing where that is no terminal.
+    """Show a progress bar on standard error, if that is a terminal, while the block runs.
 
-    Call what it gives with each advance. Without a `total` it shows how much there was, and since when.
+    Yields a function to call with each increment. Without a `total`, the bar shows the count and the elapsed time.
     """
     if not shown or not sys.stderr.isatty():
         yield lambda _: None
@@ -131,7 +164,7 @@ def progress(what: str, total: int | None = None, *, shown: bool = True) -> Iter
 
 
 def _list(columns: Sequence[str], cells: list[list[str]], width: int, title: str) -> None:
-    """Rows that are too wide for a table, each over some lines: an id that is folded could not be copied."""
+    """Print rows that are too wide for a table as `name: value` lists, so that ids stay unbroken for copying."""
     if title:
         click.echo(title)
     for row in cells:
@@ -149,7 +182,7 @@ def _draw(columns: Sequence[str], cells: list[list[str]], numeric: list[bool], t
     from rich.table import Table
     from rich.text import Text
 
-    # `Text` stands as it is: in a plain string rich sees markup, and `:id:` in a key becomes a picture.
+    # Use `Text`, because rich parses markup in plain strings and would turn `:id:` in a key into an emoji.
     table = Table(
         title=Text(title) if title else None,
         box=SIMPLE_HEAD,
@@ -176,20 +209,20 @@ def _is_number(text: str) -> bool:
 
 
 def fail(message: str, status: int = 1) -> NoReturn:
-    """Print one line on standard error and end the command."""
+    """Print one line to standard error and exit."""
     echo(f"trimq: {message}", err=True)
     sys.exit(status)
 
 
 def confirm(question: str, *consequences: str) -> None:
-    """Ask before a destructive action, and end the command unless the answer is yes.
+    """Prompt before a destructive action, and exit unless the user confirms.
 
-    Piped input is never taken for an answer: it may be meant for another command of a script.
+    Piped input never counts as confirmation, since it may be meant for another command in a script.
     """
     if consequences:
         echo(*consequences, err=True)
     if not _interactive():
-        fail("nothing was changed: there is no terminal to ask for confirmation, so add --yes")
+        fail("nothing was changed: cannot prompt for confirmation without a terminal, pass --yes to apply")
     try:
         confirmed = click.confirm(escape(question), err=True)
     except click.Abort:
@@ -204,18 +237,18 @@ def _interactive() -> bool:
 
 
 def read_properties(texts: Iterable[str], option: str) -> dict[str, str]:
-    """The properties that an option gives as NAME=VALUE; anything else ends the command as wrong usage."""
+    """Parse an option's NAME=VALUE arguments, or exit with a usage error."""
     found: dict[str, str] = {}
     for text in texts:
         name, equals, value = text.partition("=")
         if not equals or not name:
-            fail(f"{option} {text}: NAME=VALUE is needed", 2)
+            fail(f"{option} {text}: expected NAME=VALUE", 2)
         found[name] = value
     return found
 
 
 def read_time(text: str, option: str) -> datetime:
-    """The time that an option names; what is none ends the command as wrong usage."""
+    """Parse an option's time argument, or exit with a usage error."""
     from trimq.typed_values import Unclear, moment
 
     try:
@@ -225,7 +258,7 @@ def read_time(text: str, option: str) -> datetime:
 
 
 def run_async(command: Callable[[], Awaitable[None]]) -> None:
-    """Run under Trio until it is done."""
+    """Run a command under Trio, and turn expected errors into a message and an exit status."""
     import trio
 
     from trimq.errors import TrimqError
@@ -234,7 +267,7 @@ def run_async(command: Callable[[], Awaitable[None]]) -> None:
         trio.run(command)
     except KeyboardInterrupt:
         sys.exit(INTERRUPTED)
-    except BrokenPipeError:  # our reader (`| head`) has seen enough; click ends the command quietly
+    except BrokenPipeError:  # the reader (`| head`) closed the pipe; click exits quietly
         raise
     except (TrimqError, OSError) as error:
         fail(_line(error))
@@ -251,9 +284,10 @@ def run_async(command: Callable[[], Awaitable[None]]) -> None:
 
 @contextmanager
 def cancel_on_signal() -> Iterator[None]:
-    """Cancel the block on SIGTERM or SIGINT, so that it can clean up, then let the signal take its usual effect.
+    """Cancel the block on SIGTERM or SIGINT so that it can clean up, then let the signal take its usual effect.
 
-    A second signal acts at once. Trio's signal receiver could not do that while a full pipe blocks the event loop.
+    A second signal takes effect immediately. Trio's signal receiver cannot do that while a full pipe blocks the event
+    loop.
     """
     import signal
     import threading
@@ -286,7 +320,7 @@ def cancel_on_signal() -> Iterator[None]:
 
 
 def with_client(namesrv: str, call: Callable[[Client], Awaitable[T]]) -> T:
-    """The result of one call of the library; an error ends the command as in `run_async`."""
+    """Run `call` with a client and return its result. Errors are handled as in `run_async`."""
     from trimq.client.client import connect
 
     results: list[T] = []
@@ -308,12 +342,12 @@ def _leaves(error: BaseException) -> Iterator[BaseException]:
 
 
 def _line(error: BaseException) -> str:
-    """An error as one line. Default advice is for programs, so some errors get other advice here."""
+    """Format an error as one line, replacing default advice that is meant for programs."""
     from trimq.errors import Busy, NotStored, SendUnknown
 
     text = str(error)
     for kind, advice in (
-        (SendUnknown, "it may have been stored: check before you send it again"),
+        (SendUnknown, "the message may have been stored: check before resending it"),
         (NotStored, "nothing was stored"),
         (Busy, "try again later"),
     ):

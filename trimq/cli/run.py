@@ -29,15 +29,15 @@ __all__ = ["command"]
 
 POLL_S = 0.25
 RESTART_POLLS = 4
-"""The pause before a worker that has died is replaced."""
+"""The number of polls to wait before replacing a dead worker."""
 CANNOT_START = 3
-"""A worker's exit status if it failed before it was consuming."""
+"""A worker's exit status if it failed before it started consuming."""
 UNWATCHED = {"__pycache__", "node_modules", "site-packages"}
 
 
 @click.command("run")
 @click.argument("target", metavar="MODULE:APP")
-@click.option("-n", "--namesrv", metavar="HOST:PORT", help="Name server; replaces the App's own address.")
+@click.option("-n", "--namesrv", metavar="HOST:PORT", help="Name server. Overrides the App's address.")
 @click.option("--context", metavar="NAME", help="Use a saved context.")
 @click.option("--workers", type=click.IntRange(1, 256), default=1, show_default=True, help="Number of processes.")
 @click.option("--reload", is_flag=True, help="Restart when a Python file under the current directory changes.")
@@ -50,7 +50,8 @@ def command(
 ) -> None:
     """Run the handlers of a trimq.app.App until Ctrl-C or SIGTERM.
 
-    MODULE is imported from the current directory, and APP defaults to `app`. Running handlers get time to finish.
+    MODULE is imported from the current directory, and APP defaults to `app`. On shutdown, running handlers get time to
+    finish.
 
     \b
     Examples:
@@ -113,14 +114,14 @@ def _load(target: str) -> App:
     name = name.removesuffix(".py").removeprefix("./").replace("/", ".").replace(os.sep, ".")
     attribute = attribute or "app"
     if not all(name.split(".")):
-        fail(f"{target!r} is not MODULE:APP; for `app` in billing.py, write billing:app", 2)
+        fail(f"expected MODULE:APP, got {target!r}; for `app` in billing.py, use billing:app", 2)
     sys.path.insert(0, os.getcwd())
     try:
         module = import_module(name)
     except ModuleNotFoundError as error:
         if not f"{name}.".startswith(f"{error.name}."):
             raise  # an import inside the module
-        fail(f"there is no module {name!r} in {os.getcwd()}", 2)
+        fail(f"module {name!r} not found in {os.getcwd()}", 2)
     app = getattr(module, attribute, None)
     if not isinstance(app, App):
         found = [f"{name}:{each}" for each, value in vars(module).items() if isinstance(value, App)]
@@ -134,7 +135,7 @@ def _load(target: str) -> App:
 
 
 def _supervise(arguments: Sequence[str], count: int, *, reload: bool) -> int:
-    """Keep `count` workers running until a signal arrives; returns the exit status."""
+    """Keep `count` workers running until a signal arrives, and return the exit status."""
     workers: list[subprocess.Popen[bytes]] = []
     signals = 0
 
@@ -145,7 +146,7 @@ def _supervise(arguments: Sequence[str], count: int, *, reload: bool) -> int:
             worker.kill()
 
     def pause(polls: int = 1) -> bool:
-        """False once a signal has arrived."""
+        """Sleep for this many polls. Returns False once a signal has arrived."""
         for _ in range(polls):
             time.sleep(0 if signals else POLL_S)  # noqa: TID251  (the supervisor has no event loop)
         return not signals
@@ -171,7 +172,7 @@ def _supervise(arguments: Sequence[str], count: int, *, reload: bool) -> int:
                         echo("trimq: waiting for a file to change", err=True)
                 elif worker.returncode == CANNOT_START and not replaced:
                     return 1
-                elif pause(RESTART_POLLS):  # a replacement that cannot start must not end the healthy workers
+                elif pause(RESTART_POLLS):  # a replacement that cannot start must not stop healthy workers
                     echo(f"trimq: worker {worker.pid} exited with status {worker.returncode}, restarting", err=True)
                     workers.append(_start(arguments))
                     replaced = True
@@ -181,7 +182,7 @@ def _supervise(arguments: Sequence[str], count: int, *, reload: bool) -> int:
 
 
 def _start(arguments: Sequence[str]) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(arguments, stdin=subprocess.PIPE)  # noqa: S603  (this program again)
+    return subprocess.Popen(arguments, stdin=subprocess.PIPE)  # noqa: S603  (runs this same program)
 
 
 def _stop(workers: Sequence[subprocess.Popen[bytes]]) -> None:
@@ -193,7 +194,7 @@ def _stop(workers: Sequence[subprocess.Popen[bytes]]) -> None:
 
 
 def _sources() -> dict[str, int]:
-    """The modification times of the Python files under the current directory."""
+    """Return the modification times of the Python files under the current directory."""
     found = {}
     for folder, folders, files in os.walk("."):
         folders[:] = [name for name in folders if not name.startswith(".") and name not in UNWATCHED]

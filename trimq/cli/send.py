@@ -1,8 +1,8 @@
 """`trimq send`: send messages from arguments, a file or standard input.
 
-Messages go out in order, so that a sender who stops in the middle can go on from there. They travel as a stream, in
-windows: after each window every message of it has an answer. When the broker refused part of a window, the window's
-messages are sent once more, one by one: the broker stores each message once, and the answers tell which one it refuses.
+Messages are sent in order, so that an interrupted run can be resumed. They are streamed in windows, and every message
+of a window has a response before the next window starts. If the broker rejects part of a window, its messages are
+resent one at a time. The broker deduplicates them, and the responses identify the rejected ones.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ import click
 import trio
 
 import trimq
+from trimq.admin.plural import plural
 from trimq.cli.message_json import is_message, parse_line
 from trimq.cli.output import (
     INTERRUPTED,
+    broker_label,
     echo,
     fail,
     json_option,
@@ -43,7 +45,7 @@ __all__ = ["Tally", "command", "input_lines", "repeated", "send_all", "show_rece
 
 
 SHOWN_MAX = 20
-"""Up to so many messages are sent one by one, each with a line; more go as a stream with one line at the end."""
+"""Up to this many messages are sent individually, with one output line each. More are streamed, with a summary."""
 
 WINDOW_COUNT = 5_000
 WINDOW_BYTES = 16 << 20
@@ -55,20 +57,27 @@ READ_BYTES = 1 << 16
 @click.argument("bodies", nargs=-1, metavar="[BODY]...")
 @click.option("-f", "--file", type=click.File("rb"), metavar="PATH", help="Send this file as one message; - for stdin.")
 @click.option("--lines", is_flag=True, help="With --file: send each line as a message.")
-@click.option("--from-json", is_flag=True, help="The input is the output of trimq consume --json.")
-@click.option("-t", "--tag", help="A tag, by which consumers can filter.")
-@click.option("-k", "--key", "keys", multiple=True, help="A key to search for the message by. Repeatable.")
+@click.option("--from-json", is_flag=True, help="Read input in the format of trimq consume --json.")
+@click.option("-t", "--tag", help="Tag that consumers can filter by.")
+@click.option("-k", "--key", "keys", multiple=True, help="Key for looking up the message. Repeatable.")
 @click.option("--order-key", help="Messages with the same order key stay in order.")
-@click.option("--lite-topic", metavar="NAME", help="Its ordered channel, in a topic that was created with --lite.")
-@click.option("--priority", type=click.IntRange(0), metavar="N", help="In a priority topic, higher ones come first.")
-@click.option("-p", "--property", "properties", multiple=True, metavar="NAME=VALUE", help="A property. Repeatable.")
-@click.option("--delay", metavar="DURATION", help="Deliver it later, as in 30s or 2h.")
-@click.option("--ttl", metavar="DURATION", help="Time to live: do not deliver it after that.")
+@click.option("--lite-topic", metavar="NAME", help="Lite topic (ordered channel), for a topic created with --lite.")
+@click.option(
+    "--priority", type=click.IntRange(0), metavar="N", help="Priority, for a priority topic. Higher is delivered first."
+)
+@click.option("-p", "--property", "properties", multiple=True, metavar="NAME=VALUE", help="Set a property. Repeatable.")
+@click.option("--delay", metavar="DURATION", help="Delay delivery by this long, such as 30s or 2h.")
+@click.option("--ttl", metavar="DURATION", help="Time to live. Expired messages are not delivered.")
 @click.option("--count", type=click.IntRange(1), default=1, metavar="N", help="Send everything N times.")
 @click.option(
-    "--timeout", type=click.FloatRange(0.01), default=10.0, show_default=True, metavar="SECONDS", help="Per message."
+    "--timeout",
+    type=click.FloatRange(0.01),
+    default=10.0,
+    show_default=True,
+    metavar="SECONDS",
+    help="Timeout per message.",
 )
-@click.option("--encoding", metavar="NAME", help="Of input lines, as in gbk.  [default: UTF-8]")
+@click.option("--encoding", metavar="NAME", help="Encoding of input lines, such as gbk.  [default: UTF-8]")
 @namesrv_option
 @json_option
 def command(
@@ -87,9 +96,9 @@ def command(
     as_json: bool,
     **fields: Any,
 ) -> None:
-    """Send messages to TOPIC: each BODY, a file, or else each non-empty line of standard input.
+    """Send messages to TOPIC: each BODY, a file, or each non-empty line of standard input.
 
-    The exit status is 0 only if every message is stored. After an error or Ctrl-C, it prints the line to resume from.
+    Exits with status 0 only if every message was stored. After an error or Ctrl-C, prints the line to resume from.
 
     \b
     Examples:
@@ -102,15 +111,15 @@ def command(
     contents = [body.encode("utf-8", "surrogateescape") for body in bodies]
     if file is not None and not lines and not from_json:
         if encoding is not None:
-            fail("--encoding needs --lines: without it, the file is sent byte for byte", 2)
+            fail("--encoding requires --lines: without it, the file is sent byte for byte", 2)
         contents = [_read_body(file)]
     if encoding is not None:
         try:
             codecs.lookup(encoding)
         except LookupError:
-            fail(f"--encoding {encoding}: Python knows no such encoding; gbk, shift_jis and cp1252 are some", 2)
+            fail(f"--encoding {encoding}: unknown encoding; examples are gbk, shift_jis and cp1252", 2)
     if not contents and count > 1:
-        fail("--count needs a BODY: input lines can be read only once", 2)
+        fail("--count requires a BODY: input lines can be read only once", 2)
     own = read_properties(properties, "--property")
     fields |= {"delay": _duration(delay, "--delay"), "ttl": _duration(ttl, "--ttl")}
     given = {name: value for name, value in fields.items() if value not in (None, ())}
@@ -136,8 +145,8 @@ def command(
         if as_json:
             print_json({"topic": topic, "stored": tally.stored, "seconds": round(took, 3)})
         else:
-            skipped = f"; {tally.blank} blank lines left out" if tally.blank else ""
-            echo(f"{tally.stored} messages stored in {topic} within {took:.2f} s{skipped}")
+            skipped = f"; {plural(tally.blank, 'blank line')} skipped" if tally.blank else ""
+            echo(f"{plural(tally.stored, 'message')} stored in {topic} in {took:.2f} s{skipped}")
         if not contents and not from_json:
             _warn_about_input(tally, converted=bool(encoding))
         if not tally.goes_on:
@@ -150,7 +159,7 @@ def _duration(text: str | None, option: str) -> timedelta | None:
     try:
         return None if text is None else timedelta(milliseconds=milliseconds(text))
     except (Unclear, OverflowError):
-        fail(f"{option} {text}: give a time with its unit, such as 30s, 10m, 2h or 1d", 2)
+        fail(f"{option} {text}: expected a duration with a unit, such as 30s, 10m, 2h or 1d", 2)
 
 
 def _read_body(file: IO[bytes]) -> bytes:
@@ -159,7 +168,10 @@ def _read_body(file: IO[bytes]) -> bytes:
     except OSError as error:
         fail(f"--file {file.name}: {error.strerror or error}")
     if len(body) > BODY_BYTES_MAX:
-        fail(f"--file is larger than a message may be, {BODY_BYTES_MAX:,} bytes (for text, --lines sends each line)")
+        fail(
+            f"--file exceeds the maximum message size of {BODY_BYTES_MAX:,} bytes (for text, use --lines to send each "
+            "line)"
+        )
     return body
 
 
@@ -170,8 +182,8 @@ async def _send_each(
     try:
         for message in messages:
             receipts.append(await producer.send(message))
-    finally:  # those before a failed one are stored all the same
-        if delay is not None and not as_json:  # it has no offset in its topic yet
+    finally:  # the messages before a failed one are still stored
+        if delay is not None and not as_json:  # a delayed message has no offset in its topic yet
             for receipt in receipts:
                 echo(f"stored {receipt.id} for {receipt.queue.topic}, due in {delay}")
         elif receipts:
@@ -183,21 +195,23 @@ async def _send_lines(
 ) -> None:
     typed, status = os.isatty(descriptor), os.fstat(descriptor)
     if typed:
-        echo("type one message per line; Ctrl-D ends", err=True)
+        echo("type one message per line, and press Ctrl-D to finish", err=True)
     with progress("sending", status.st_size if stat.S_ISREG(status.st_mode) else None, shown=not typed) as moved:
         await send_all(producer, make, input_lines(encoding, moved, descriptor), tally)
 
 
 def _warn_about_input(tally: Tally, *, converted: bool) -> None:
-    if tally.foreign and not converted:
-        advice = "--encoding converts them"
-        echo(f"trimq: line {tally.foreign} is not UTF-8; such lines are sent as they are ({advice})", err=True)
+    if tally.first_non_utf8 and not converted:
+        advice = "use --encoding to convert them"
+        echo(
+            f"trimq: line {tally.first_non_utf8} is not valid UTF-8; such lines are sent unchanged ({advice})", err=True
+        )
     if is_message(tally.first):
-        echo("trimq: each JSON line became a body; to copy the messages themselves, add --from-json", err=True)
+        echo("trimq: each JSON line was sent as a body; to copy the original messages, pass --from-json", err=True)
 
 
 def show_receipts(receipts: Sequence[trimq.Receipt], as_json: bool) -> None:
-    """Where each message is stored."""
+    """Print where each message was stored."""
     if as_json:
         print_json(
             [
@@ -216,25 +230,26 @@ def show_receipts(receipts: Sequence[trimq.Receipt], as_json: bool) -> None:
         return
     for receipt in receipts:
         queue = receipt.queue
-        echo(f"stored {receipt.id} in {queue.topic}, {queue.group} queue {queue.id}, offset {receipt.offset}")
+        where = f"{broker_label(queue.group)} queue {queue.id}"
+        echo(f"stored {receipt.id} in {queue.topic}, {where}, offset {receipt.offset}")
 
 
 @dataclass(slots=True)
 class Tally:
-    """How far it came. Messages have the number of their line, from 1."""
+    """The progress of a send. Messages are numbered by input line, starting at 1."""
 
     noun: str = "line"
     stored: int = 0
     blank: int = 0
-    """Lines without a character. They are left out: consumers of RocketMQ 4.9 stop at an empty message."""
+    """The number of empty lines. They are skipped, because RocketMQ 4.9 consumers stall on an empty message."""
     taken: int = 0
-    """The last line that was taken up."""
+    """The last line that was submitted or skipped."""
     certain: int = 0
-    """Up to this line every one is stored, blank or in `refused`."""
+    """Every line up to this one is stored, blank or in `refused`."""
     refused: list[tuple[int, str]] = field(default_factory=list)
-    """Lines that are not stored, or perhaps not, and why."""
-    foreign: int = 0
-    """The first line that is not UTF-8; 0: none."""
+    """The lines that were not stored, or may not have been, each with the reason."""
+    first_non_utf8: int = 0
+    """The first line that is not valid UTF-8, or 0 if there is none."""
     first: bytes = b""
     """The first line that is not blank."""
     interrupted: bool = False
@@ -244,35 +259,36 @@ class Tally:
         return not self.refused and not self.interrupted
 
     def refuse(self, number: int, error: Exception) -> None:
-        """This line was not acknowledged."""
+        """Record that a line was not acknowledged."""
         if isinstance(error, SendUnknown):
-            self.refused.append((number, f"may be stored or not: {error.message}"))
+            self.refused.append((number, f"may or may not have been stored: {error.message}"))
         else:
-            self.refused.append((number, f"is not stored: {error}"))
+            self.refused.append((number, f"was not stored: {error}"))
 
     def report(self) -> str:
-        """What became of the lines that are not stored, and where to go on."""
+        """Describe the lines that were not stored, and where to resume."""
         reported = [f"{self.noun} {number} {fate}" for number, fate in self.refused[:5]]
         if len(self.refused) > 5:
-            reported.append(f"nor are {len(self.refused) - 5} more")
+            reported.append(f"{len(self.refused) - 5} more failed")
         if self.interrupted:
             reported.append("interrupted")
         if self.taken > self.certain:
-            reported.append(f"of {self.noun}s {self.certain + 1} to {self.taken} some may be stored")
-        others = "the others" if self.refused and self.refused[0][0] <= self.certain else "all"
+            reported.append(f"{self.noun}s {self.certain + 1} to {self.taken} may have been stored")
+        others = "all others" if self.refused and self.refused[0][0] <= self.certain else "all"
         if self.certain:
-            reported.append(f"{others} up to {self.noun} {self.certain} are stored")
-        return f"{'; '.join(reported)}: go on from {self.noun} {self.certain + 1}"
+            reported.append(f"{others} up to {self.noun} {self.certain} were stored")
+        return f"{'; '.join(reported)}: resume from {self.noun} {self.certain + 1}"
 
 
 async def input_lines(
     encoding: str, moved: Callable[[int], None], descriptor: int = 0
 ) -> AsyncGenerator[Sequence[bytes]]:
-    """The lines of a file or pipe as they come; `moved` gets the bytes that were read. Raises `ValueError` at bytes
-    that are no text in the encoding.
+    """Yield the lines of a file or pipe as they arrive, calling `moved` with the number of bytes read.
 
-    A thread waits for them, so that what was read before is sent meanwhile. It does not use Python's buffer: it would
-    hold the buffer's lock when the process ends.
+    Raises `ValueError` for bytes that are invalid in the encoding.
+
+    Reads happen in a thread, so that earlier lines are sent in the meantime. They bypass Python's buffer, whose lock
+    the thread would still hold when the process exits.
     """
     reader = LineReader(encoding)
     while data := await trio.to_thread.run_sync(os.read, descriptor, READ_BYTES, abandon_on_cancel=True):
@@ -284,7 +300,7 @@ async def input_lines(
 async def repeated(
     bodies: Sequence[bytes], count: int, moved: Callable[[int], None]
 ) -> AsyncGenerator[Sequence[bytes]]:
-    """The same bodies so many times."""
+    """Yield the same bodies `count` times."""
     for _ in range(count):
         yield bodies
         moved(len(bodies))
@@ -296,9 +312,9 @@ async def send_all(
     source: AsyncGenerator[Sequence[bytes]],
     tally: Tally,
 ) -> None:
-    """Send up to the first body that cannot be stored, or to a Ctrl-C; `tally` says how far it came.
+    """Send until a body cannot be stored or Ctrl-C is pressed, recording progress in `tally`.
 
-    A second Ctrl-C does not wait for the answers that are still on their way.
+    A second Ctrl-C stops waiting for the responses in flight.
     """
     waiting = trio.CancelScope()
     with trio.open_signal_receiver(signal.SIGINT) as signals:
@@ -330,7 +346,7 @@ async def send_all(
 
 
 class _Sender:
-    """One window at a time."""
+    """Sends messages one window at a time."""
 
     def __init__(
         self,
@@ -347,7 +363,7 @@ class _Sender:
         self._bytes = 0
 
     async def take(self, bodies: Sequence[bytes]) -> None:
-        """Hand bodies over, as long as nothing was refused."""
+        """Submit bodies to the stream, stopping after a rejection or an interrupt."""
         tally = self._tally
         for body in bodies:
             if not tally.goes_on:
@@ -356,8 +372,8 @@ class _Sender:
                 tally.taken += 1
                 tally.blank += 1
                 continue
-            if not tally.foreign and not _is_text(body):
-                tally.foreign = tally.taken + 1
+            if not tally.first_non_utf8 and not _is_text(body):
+                tally.first_non_utf8 = tally.taken + 1
             tally.first = tally.first or body
             try:
                 message = self._make(body)
@@ -373,7 +389,7 @@ class _Sender:
                 await self.settle()
 
     async def settle(self) -> None:
-        """Wait for the answers to the window; where some are refusals, send its messages again to find out which."""
+        """Wait for the window's responses. If some are errors, resend its messages individually to find out which."""
         tally, window = self._tally, self._window
         self._window, self._bytes = [], 0
         try:
@@ -384,7 +400,7 @@ class _Sender:
                     await self._producer.send(message)
                 except TrimqError as error:
                     tally.refuse(number, error)
-                    if error.retriable:  # not this message's fault: the next ones would wait as long
+                    if error.retriable:  # not specific to this message: the rest would time out too
                         tally.certain = number - 1
                         return
                 else:

@@ -1,7 +1,7 @@
-"""`trimq standalone`: name server and one unreplicated broker in one process, for one developer.
+"""`trimq standalone`: a name server and one unreplicated broker in one process, for development.
 
-Both servers run as they do alone, on real ports, so any client can be tried against it; stopping and starting it again
-finds the messages. Messages are flushed to the disk before they are acknowledged.
+Both servers run as they would separately, on real ports, so any client can connect. Messages are flushed to disk before
+they are acknowledged, and survive a restart.
 """
 
 from __future__ import annotations
@@ -39,22 +39,22 @@ LOOPBACK = "127.0.0.1"
     "path",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="A broker configuration file. Keys without effect are refused.",
+    help="Broker configuration file. Keys that have no effect are rejected.",
 )
-@click.option("--dir", "directory", default=DEFAULT_DIR, show_default=True, help="The data directory.")
-@click.option("--port", type=click.IntRange(0, 65535), default=9876, show_default=True, help="The name server's port.")
+@click.option("--dir", "directory", default=DEFAULT_DIR, show_default=True, help="Data directory.")
+@click.option("--port", type=click.IntRange(0, 65535), default=9876, show_default=True, help="Name server port.")
 @click.option(
     "--broker-port",
     type=click.IntRange(0, 65535),
-    help="The broker's port; metrics are served 8 above it.  [default: --port + 1035 = 10911]",
+    help="Broker port. Metrics are served on this port + 8.  [default: --port + 1035 = 10911]",
 )
 @click.option(
     "--console-port",
     type=click.IntRange(-1, 65535),
-    help="The web console's port; -1 disables it.  [default: --port + 5 = 9881, or a free one]",
+    help="Web console port; -1 disables the console.  [default: --port + 5 = 9881, or a free port]",
 )
-@click.option("--bind", metavar="ADDRESS", help=f"The address to listen on and to advertise.  [default: {LOOPBACK}]")
-@click.option("--memory", is_flag=True, help="Keep all data in memory, and lose it on exit.")
+@click.option("--bind", metavar="ADDRESS", help=f"Address to listen on and advertise.  [default: {LOOPBACK}]")
+@click.option("--memory", is_flag=True, help="Keep all data in memory. It is lost on exit.")
 @click.option("--print-address", is_flag=True, help="When ready, print only the name server's address.")
 @click.option("--log-level", default="WARNING", type=click.Choice(["DEBUG", "INFO", "WARNING", "ERROR"]))
 def command(
@@ -105,7 +105,7 @@ def command(
 
 
 def _configure(path: Path | None, port: int, broker_port: int | None, bind: str | None, *, quiet: bool) -> BrokerConfig:
-    """Combine the options with the file. Raises `ConfigError` where they disagree."""
+    """Combine the options with the configuration file. Raises `ConfigError` if they conflict."""
     from trimq.standalone import standalone_config
     from trimq.typed_values import ConfigError
 
@@ -113,7 +113,7 @@ def _configure(path: Path | None, port: int, broker_port: int | None, bind: str 
     defaults = {
         "listenPort": str(usual_port if broker_port is None else broker_port),
         "bindAddress": bind or LOOPBACK,
-        "metricsPort": "-1" if quiet else "0",  # nobody would be told its port
+        "metricsPort": "-1" if quiet else "0",  # the port would not be printed
     }
     config = standalone_config(path, defaults)
     for option, given, key, value in (
@@ -121,7 +121,7 @@ def _configure(path: Path | None, port: int, broker_port: int | None, bind: str 
         ("--bind", bind, "bindAddress", config.bind_address),
     ):
         if given not in (None, value):
-            raise ConfigError(f"{option} {given} contradicts {key}={value} in {path}")
+            raise ConfigError(f"{option} {given} conflicts with {key}={value} in {path}")
     return replace(config, broker_ip=config.broker_ip or config.bind_address)
 
 
@@ -137,11 +137,11 @@ async def _run(
 
     if console_port != -1 and config.tls is not None and config.tls.required:
         if config.tls.authority:
-            click.echo("no console: it has no client certificate for tls.server.trustCertPath", err=True)
+            click.echo("console disabled: it has no client certificate for tls.server.trustCertPath", err=True)
             console_port = -1
-        os.environ["TRIMQ_CA"] = config.tls_trusted  # the console connects as the commands do
+        os.environ["TRIMQ_CA"] = config.tls_trusted  # the console reads the CA like the other commands
     if console_port != -1:
-        import trimq.console.server  # noqa: F401  (now, since the servers would not respond while it loads)
+        import trimq.console.server  # noqa: F401  (import now, since it would block the running servers)
 
     warn_without_compiled_loops()
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, trio.CancelScope() as serving:
@@ -168,7 +168,7 @@ async def _run(
 
 
 async def _open_console(nursery: trio.Nursery, namesrv: str, port: int, console_port: int | None) -> None:
-    """On loopback, whatever address the broker has: without accounts it serves nobody else."""
+    """Start the console on loopback, whatever the broker's address. Without accounts it serves only local users."""
     from functools import partial
 
     from trimq.console.server import serve_console
@@ -178,14 +178,14 @@ async def _open_console(nursery: trio.Nursery, namesrv: str, port: int, console_
         bound = await nursery.start(partial(serve_console, namesrv, port=wanted))
     except OSError as error:
         if console_port is not None:
-            click.echo(f"no console: cannot listen on port {wanted} ({error.strerror or error})", err=True)
+            click.echo(f"console disabled: cannot listen on port {wanted} ({error.strerror or error})", err=True)
             return
         bound = await nursery.start(partial(serve_console, namesrv, port=0))
     click.echo(f"console: http://127.0.0.1:{bound}/")
 
 
 def _explain(group: BaseExceptionGroup[BaseException], port: int, broker_port: int, directory: str) -> str | None:
-    """One line for an error that the user can fix; None for a bug."""
+    """Return a one-line message for an error that the user can fix, or None for a bug."""
     import errno
 
     from broker.process import StartError
@@ -194,7 +194,9 @@ def _explain(group: BaseExceptionGroup[BaseException], port: int, broker_port: i
     if isinstance(error, StartError):
         return str(error)
     if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
-        return f"port {port} or {broker_port} is in use: stop what listens there, or choose others with --port"
+        return (
+            f"port {port} or {broker_port} is in use: stop the process that uses it, or choose other ports with --port"
+        )
     if isinstance(error, TrimqError):
         return f"the broker cannot reach its name server: {error}"
     if isinstance(error, OSError | ValueError):

@@ -1,7 +1,7 @@
-"""`trimq admin`: look at a cluster and change it.
+"""`trimq admin`: inspect and change a cluster.
 
-Command and option names are mqadmin's, so that hands that know it need not learn again. Each module is imported when
-one of its commands runs.
+Command and option names match mqadmin's, for operators who already know it. Each module is imported only when one of
+its commands runs.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["command"]
 
 
 class _Admin(LazyGroup):
-    """Takes plain arguments too: `topicStatus orders` is `topicStatus -t orders`."""
+    """A group that also accepts positional arguments: `topicStatus orders` means `topicStatus -t orders`."""
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
@@ -26,7 +26,10 @@ class _Admin(LazyGroup):
 
 
 def _with_options(ctx: click.Context, found: click.Command | None, words: list[str]) -> list[str]:
-    """Leading words are for the required options that are not named, in their order; else for a group or topic."""
+    """Assign leading positional arguments to the required options that were not given, in order.
+
+    If a command has no required options, they are assigned to its group and topic options.
+    """
     if found is None or not words:
         return words
     if isinstance(found, click.Group):
@@ -40,9 +43,9 @@ def _with_options(ctx: click.Context, found: click.Command | None, words: list[s
 
 
 def _with_bare_flags(found: click.Command, words: list[str]) -> list[str]:
-    """mqadmin's flags have a value: `-o true` is `-o`, and `-o false` is nothing."""
+    """Translate mqadmin's boolean values: `-o true` becomes `-o`, and `-o false` is dropped."""
     if any(isinstance(each, click.Argument) for each in found.params):
-        return words  # "true" may be its argument
+        return words  # "true" may be a positional argument
     is_flag = {name: each.is_flag for each in found.params if isinstance(each, click.Option) for name in each.opts}
     kept: list[str] = []
     left = words[::-1]
@@ -51,7 +54,7 @@ def _with_bare_flags(found: click.Command, words: list[str]) -> list[str]:
         if word not in is_flag or not left:
             continue
         if not is_flag[word]:
-            kept.append(left.pop())  # a value, whatever it looks like
+            kept.append(left.pop())  # the option's value, even if it resembles a flag
         elif left[-1] in ("true", "false") and left.pop() == "false":
             kept.pop()
     return kept
@@ -59,7 +62,7 @@ def _with_bare_flags(found: click.Command, words: list[str]) -> list[str]:
 
 command = _Admin(
     name="admin",
-    help="The commands and options of RocketMQ's mqadmin. Each also takes --json.",
+    help="Commands and options compatible with RocketMQ's mqadmin. Each also accepts --json.",
     sections={
         "mqadmin: topics": {
             "topicList": CommandEntry("trimq.cli.admin.topic:topic_list", "List all topics."),
@@ -69,10 +72,14 @@ command = _Admin(
                 "trimq.cli.admin.topic:topic_clusters", "List the clusters that have a topic."
             ),
             "statsAll": CommandEntry("trimq.cli.admin.consumer:stats_all", "Show rates by topic and consumer group."),
-            "updateTopic": CommandEntry("trimq.cli.admin.topic:update_topic", "Create a topic, or change its queues."),
-            "updateTopicPerm": CommandEntry("trimq.cli.admin.topic:update_perm", "Allow or forbid reads and writes."),
+            "updateTopic": CommandEntry("trimq.cli.admin.topic:update_topic", "Create a topic or change its queues."),
+            "updateTopicPerm": CommandEntry(
+                "trimq.cli.admin.topic:update_perm", "Set a topic's read and write permission."
+            ),
             "deleteTopic": CommandEntry("trimq.cli.admin.topic:delete_topic", "Delete a topic and its messages."),
-            "allocateMQ": CommandEntry("trimq.cli.admin.topic:allocate", "Show which consumer would get which queues."),
+            "allocateMQ": CommandEntry(
+                "trimq.cli.admin.topic:allocate", "Show how queues would be assigned to consumers."
+            ),
         },
         "mqadmin: consumers and producers": {
             "consumerProgress": CommandEntry(
@@ -95,7 +102,7 @@ command = _Admin(
             ),
             "deleteSubGroup": CommandEntry("trimq.cli.admin.consumer:delete_group", "Delete a consumer group."),
             "resetOffsetByTime": CommandEntry(
-                "trimq.cli.admin.consumer:reset_by_time", "Move a consumer group to a time."
+                "trimq.cli.admin.consumer:reset_by_time", "Reset a consumer group's offsets to a time."
             ),
             "skipAccumulatedMessage": CommandEntry("trimq.cli.admin.consumer:skip", "Skip a consumer group's backlog."),
             "cloneGroupOffset": CommandEntry(
@@ -110,19 +117,21 @@ command = _Admin(
         },
         "mqadmin: messages": {
             "sendMessage": CommandEntry("trimq.cli.admin.message:send_message", "Send one message."),
-            "queryMsgById": CommandEntry("trimq.cli.admin.message:query_by_id", "Show a message, and who consumed it."),
+            "queryMsgById": CommandEntry(
+                "trimq.cli.admin.message:query_by_id", "Show a message and its consumption status."
+            ),
             "queryMsgByUniqueKey": CommandEntry(
-                "trimq.cli.admin.message:query_by_unique_key", "The same, by its unique id."
+                "trimq.cli.admin.message:query_by_unique_key", "Show a message by its unique id."
             ),
             "queryMsgByKey": CommandEntry("trimq.cli.admin.message:query_by_key", "Find messages by key."),
             "queryMsgByOffset": CommandEntry(
                 "trimq.cli.admin.message:query_by_offset", "Show the message at an offset."
             ),
             "queryMsgTraceById": CommandEntry("trimq.cli.admin.message:trace", "Show a message's trace."),
-            "printMsg": CommandEntry("trimq.cli.admin.browse:print_topic", "Print a topic's messages, in time order."),
+            "printMsg": CommandEntry("trimq.cli.admin.browse:print_topic", "Print a topic's messages in time order."),
             "printMsgByQueue": CommandEntry("trimq.cli.admin.browse:print_queue", "Print one queue's messages."),
             "consumeMessage": CommandEntry(
-                "trimq.cli.admin.browse:read_some", "Print some messages, from a time or offset."
+                "trimq.cli.admin.browse:read_some", "Print messages starting at a time or offset."
             ),
             "queryCq": CommandEntry("trimq.cli.admin.browse:index", "Show a queue's index."),
         },
@@ -132,11 +141,13 @@ command = _Admin(
             "getLiteTopicInfo": CommandEntry("trimq.cli.admin.lite:topic_info", "Show one lite topic."),
             "getLiteClientInfo": CommandEntry("trimq.cli.admin.lite:client_info", "List a client's lite topics."),
             "getLiteGroupInfo": CommandEntry("trimq.cli.admin.lite:group_info", "Show a group's lag by lite topic."),
-            "triggerLiteDispatch": CommandEntry("trimq.cli.admin.lite:dispatch", "Check a group's lite topics now."),
+            "triggerLiteDispatch": CommandEntry(
+                "trimq.cli.admin.lite:dispatch", "Check a group's lite topics for messages now."
+            ),
         },
         "mqadmin: brokers": {
             "clusterList": CommandEntry(
-                "trimq.cli.admin.broker:cluster_list", "List brokers, their roles and progress."
+                "trimq.cli.admin.broker:cluster_list", "List replicas with their roles and progress."
             ),
             "brokerStatus": CommandEntry("trimq.cli.admin.broker:broker_status", "Show each replica's statistics."),
             "haStatus": CommandEntry("trimq.cli.admin.broker:ha_status", "Show replication lag."),
@@ -149,25 +160,25 @@ command = _Admin(
                 "trimq.cli.admin.broker:get_namesrv_config", "Show a name server's configuration."
             ),
             "wipeWritePerm": CommandEntry(
-                "trimq.cli.admin.broker:wipe_write", "Stop producers from sending to a broker."
+                "trimq.cli.admin.broker:wipe_write", "Make a broker read-only for producers."
             ),
-            "addWritePerm": CommandEntry("trimq.cli.admin.broker:add_write", "Let producers send to a broker again."),
+            "addWritePerm": CommandEntry("trimq.cli.admin.broker:add_write", "Make a broker writable again."),
             "checkMsgSendRT": CommandEntry("trimq.cli.admin.browse:send_time", "Measure send latency for a topic."),
             "clusterRT": CommandEntry("trimq.cli.admin.browse:cluster_time", "Measure send latency for each broker."),
             "deleteExpiredCommitLog": CommandEntry(
                 "trimq.cli.admin.broker:delete_expired", "Delete expired log segments now."
             ),
             "cleanExpiredCQ": CommandEntry(
-                "trimq.cli.admin.broker:clean_queues", "Delete expired queue files (Apache's brokers)."
+                "trimq.cli.admin.broker:clean_queues", "Delete expired queue files (RocketMQ only)."
             ),
             "cleanUnusedTopic": CommandEntry(
-                "trimq.cli.admin.broker:clean_topics", "Delete unused topics' files (Apache's brokers)."
+                "trimq.cli.admin.broker:clean_topics", "Delete files of unused topics (RocketMQ only)."
             ),
         },
         "Not in mqadmin": {
             "consumerGroupList": CommandEntry("trimq.cli.admin.consumer:list_groups", "List all consumer groups."),
             "purgeTopic": CommandEntry(
-                "trimq.cli.admin.topic:purge_topic", "Delete a topic's messages, but keep the topic."
+                "trimq.cli.admin.topic:purge_topic", "Delete a topic's messages but keep the topic."
             ),
             "topicRetention": CommandEntry("trimq.cli.admin.topic:topic_retention", "Show or set a topic's retention."),
             "topic": CommandEntry("trimq.cli.admin.spread:topic", "Logical queues: spread, move."),
@@ -178,10 +189,13 @@ command = _Admin(
             "dlq": CommandEntry("trimq.cli.admin.dlq:dlq", "Dead letters: list, show, redrive, edit."),
             "timer": CommandEntry("trimq.cli.admin.message:timer", "Delayed messages: list, cancel."),
             "schedule": CommandEntry("trimq.cli.admin.message:schedule", "Cron schedules: set, list, cancel."),
-            "cut": CommandEntry("trimq.cli.admin.consumer:cut", "Named points in the log: create, list, replay."),
+            "savepoint": CommandEntry(
+                "trimq.cli.admin.consumer:savepoint", "Savepoints: create, list, show, replay, delete."
+            ),
+            "cut": CommandEntry("trimq.cli.admin.consumer:cut", "An alias of savepoint.", hidden=True),
             "group": CommandEntry("trimq.cli.admin.group:command", "Replica groups: members, leaders, strategy."),
             "diverged": CommandEntry(
-                "trimq.cli.admin.diverged:diverged", "Messages that a replica group lost: list, resend."
+                "trimq.cli.admin.diverged:diverged", "Messages lost by a replica group: list, resend."
             ),
         },
     },

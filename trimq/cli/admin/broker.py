@@ -1,6 +1,4 @@
-"""`trimq admin` commands for the servers themselves: which there are, figures, configuration, replication, what has
-expired.
-"""
+"""`trimq admin` commands for servers: listing, statistics, configuration, replication and cleanup."""
 
 from __future__ import annotations
 
@@ -45,9 +43,9 @@ __all__ = [
 ]
 
 
-_key: Callable[[Any], Any] = click.option("-k", "--key", "keys", multiple=True, help="Only this key. Repeatable.")
-_cluster: Callable[[Any], Any] = click.option("-c", "--cluster", help="Only brokers of this cluster.")
-_broker: Callable[[Any], Any] = click.option("-b", "--broker", help="Only this broker (name or address).")
+_key: Callable[[Any], Any] = click.option("-k", "--key", "keys", multiple=True, help="Show only this key. Repeatable.")
+_cluster: Callable[[Any], Any] = click.option("-c", "--cluster", help="Show only brokers in this cluster.")
+_broker: Callable[[Any], Any] = click.option("-b", "--broker", help="Show only this broker (name or address).")
 
 
 @click.command("brokerStatus")
@@ -60,7 +58,7 @@ _broker: Callable[[Any], Any] = click.option("-b", "--broker", help="Only this b
 async def broker_status(
     admin: Admin, cluster: str | None, broker: str | None, keys: tuple[str, ...], as_json: bool
 ) -> None:
-    """Figures of each replica: rates, disk, how far its log goes."""
+    """Show each replica's rates, disk usage and log position."""
     await _tables(admin.replica_stats, await admin.replicas(cluster=cluster, broker=broker), keys, as_json)
 
 
@@ -74,7 +72,7 @@ async def broker_status(
 async def get_config(
     admin: Admin, cluster: str | None, broker: str | None, keys: tuple[str, ...], as_json: bool
 ) -> None:
-    """The configuration in force at each replica."""
+    """Show each replica's effective configuration."""
     await _tables(admin.replica_config, await admin.replicas(cluster=cluster, broker=broker), keys, as_json)
 
 
@@ -84,7 +82,7 @@ async def _tables(
     keys: tuple[str, ...],
     as_json: bool,
 ) -> None:
-    """Print one table for each replica; status 1 if one of them does not respond."""
+    """Print one table per replica. Exit with status 1 if a replica does not respond."""
 
     async def one(replica: ReplicaAddress) -> Mapping[str, str] | TrimqError:
         try:
@@ -110,21 +108,26 @@ async def _tables(
         fail("; ".join(failures))
     missing = [key for key in keys if not any(key in table for _, table in responses)]
     if missing:
-        fail(f"no broker has a key {', '.join(missing)}: without -k all are shown")
+        fail(f"unknown key {', '.join(missing)}: omit -k to list all keys")
 
 
 @click.command("updateBrokerConfig")
 @namesrv_option
 @cluster_option
 @broker_option
-@click.option("-k", "--key", required=True, help="Key of the configuration.")
-@click.option("-v", "--value", required=True, help="Its new value; empty: what the broker's file says counts again.")
+@click.option("-k", "--key", required=True, help="Configuration key.")
+@click.option(
+    "-v", "--value", required=True, help="New value. An empty value restores the one in the configuration file."
+)
 @json_option
 @with_admin
 async def update_config(
     admin: Admin, cluster: str | None, broker: str | None, key: str, value: str, as_json: bool
 ) -> None:
-    """Change one key of running brokers, for all replicas of each; tells the value before and the one now."""
+    """Change a setting of running brokers.
+
+    The change applies to all replicas of each broker. Prints the old and new values.
+    """
     await report_change(key, admin.set_broker_config(key, value, cluster=cluster, broker=broker), as_json)
 
 
@@ -133,7 +136,10 @@ async def update_config(
 @json_option
 @with_admin
 async def get_namesrv_config(admin: Admin, as_json: bool) -> None:
-    """The configuration of a name server: of the first that answers, if -n names several."""
+    """Show a name server's configuration.
+
+    If -n lists several name servers, the first that responds is used.
+    """
     found = await admin.namesrv_config()
     if as_json:
         print_json(found)
@@ -148,16 +154,16 @@ async def get_namesrv_config(admin: Admin, as_json: bool) -> None:
 @json_option
 @with_admin
 async def ha_status(admin: Admin, cluster: str | None, broker: str | None, as_json: bool) -> None:
-    """How far each replica follows its leader, as the leader sees it."""
+    """Show each follower's replication lag, as reported by its leader."""
     at = await (admin.session.leaders(cluster) if broker is None else leaders(admin.session, cluster, broker))
     reported = await admin.session.read_each(admin.replication, at)
     if as_json:
         print_json([{"broker": name, "address": at[name], **asdict(found)} for name, found in reported.items()])
         return
     for name, found in reported.items():
-        echo(f"{name} ({at[name]}) {'leads' if found.leads else 'follows'}; its log ends at {found.end}")
+        echo(f"{name} ({at[name]}): {'leader' if found.leads else 'follower'}, log ends at {found.end}")
         if found.replicas:
-            print_table(["replica", "has", "behind", "in_sync"], map(astuple, found.replicas))
+            print_table(["replica", "position", "lag (bytes)", "in sync"], map(astuple, found.replicas))
 
 
 @click.command("getBrokerEpoch")
@@ -167,7 +173,7 @@ async def ha_status(admin: Admin, cluster: str | None, broker: str | None, as_js
 @json_option
 @with_admin
 async def epochs(admin: Admin, cluster: str | None, broker: str | None, as_json: bool) -> None:
-    """The terms of each replica's log, each with the bytes of the log that were written in it."""
+    """Show the byte range of each term in each replica's log."""
 
     async def read(address: str) -> Mapping[str, str]:
         return {str(term): f"{it.start} to {it.stop}" for term, it in (await admin.replica_terms(address)).items()}
@@ -191,24 +197,25 @@ def _upkeep(name: str, what: Literal["log", "queues", "topics"], text: str) -> c
 delete_expired = _upkeep(
     "deleteExpiredCommitLog",
     "log",
-    "Delete now what is older than the configuration keeps, whatever the hour.",
+    "Delete log segments that are past retention now, regardless of the configured deletion hour.",
 )
 clean_queues = _upkeep(
     "cleanExpiredCQ",
     "queues",
-    "Have RocketMQ's brokers delete queue files that outlived their messages; trimq's have none.",
+    "Delete expired queue files on Apache RocketMQ brokers. On trimq brokers, drop expired mapping items of "
+    "logical queues.",
 )
 clean_topics = _upkeep(
     "cleanUnusedTopic",
     "topics",
-    "Have RocketMQ's brokers delete queue files of deleted topics; trimq's have none.",
+    "Delete the queue files of deleted topics on Apache RocketMQ brokers. trimq brokers have no such files.",
 )
 
 
 def _write_permission(name: str, text: str, *, writable: bool) -> click.Command:
     @click.command(name, help=text)
     @namesrv_option
-    @click.option("-b", "--broker", required=True, help="Name of the broker.")
+    @click.option("-b", "--broker", required=True, help="Broker name.")
     @json_option
     @with_admin
     async def command(admin: Admin, broker: str, as_json: bool) -> None:
@@ -219,12 +226,12 @@ def _write_permission(name: str, text: str, *, writable: bool) -> click.Command:
 
 wipe_write = _write_permission(
     "wipeWritePerm",
-    "Have producers send nothing more to a broker: every name server takes its topics' write permission away.",
+    "Stop producers from sending to a broker, by removing the write permission from its topics on every name server.",
     writable=False,
 )
 add_write = _write_permission(
     "addWritePerm",
-    "Let producers send to a broker again, after wipeWritePerm.",
+    "Restore the write permission that wipeWritePerm removed from a broker.",
     writable=True,
 )
 
@@ -236,7 +243,7 @@ class ClusterRow:
     cluster: str
     broker: str
     id: int | None
-    """None: a member of the group that is not registered now."""
+    """None for a member of the replica group that is not currently registered."""
     address: str
     node: str | None = None
     role: str | None = None
@@ -249,14 +256,14 @@ class ClusterRow:
 
 @click.command("clusterList")
 @namesrv_option
-@click.option("-c", "--cluster", help="Only this cluster.")
+@click.option("-c", "--cluster", help="Show only this cluster.")
 @json_option
 @with_admin
 async def cluster_list(admin: Admin, cluster: str | None, as_json: bool) -> None:
-    """Brokers, who leads, how far each replica is.
+    """List replicas with their roles and progress.
 
-    `last`, `commit` and `dispatched` are log indexes; a replica without an id is known to its group but not registered.
-    Exit status 1 if a replica's state is unknown.
+    `last`, `commit` and `dispatched` are log indexes. A replica without an id is a member of its replica group but is
+    not registered. Exits with status 1 if a replica's state is unknown.
     """
     brokers = all_groups(await admin.session.cluster(cluster), cluster)
     views = await in_parallel(brokers, partial(statuses, admin.session))
@@ -286,7 +293,7 @@ def _role(row: ClusterRow) -> str | None:
 
 
 def _rows(broker: BrokerData, view: GroupReport) -> list[ClusterRow]:
-    """The replicas of a group as each tells of itself; only their addresses where nobody does (they are not ours)."""
+    """Return a row per replica. A replica that reports no status, such as Apache RocketMQ's, has only its address."""
     ids = {addr: broker_id for broker_id, addr in broker.brokerAddrs.items()}
     rows = [
         ClusterRow(

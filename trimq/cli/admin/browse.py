@@ -1,6 +1,6 @@
-"""`trimq admin` commands that read a topic by hand, look at a queue's index, and time sends.
+"""`trimq admin` commands that read a topic, show a queue's index and measure send latency.
 
-Nothing is acknowledged, and no consumer group moves: `trimq consume` is for that.
+They acknowledge nothing and change no offsets. Use `trimq consume` for that.
 """
 
 from __future__ import annotations
@@ -49,18 +49,20 @@ __all__ = [
 ]
 
 READ_MAX = 256
-"""Messages asked for at a time; Apache's brokers give at most 32."""
+"""The number of messages requested per read. Apache RocketMQ brokers return at most 32."""
 
 
 _topic: Callable[[Any], Any] = click.option("-t", "--topic", required=True)
-_begin: Callable[[Any], Any] = click.option("-b", "--begin", metavar="TIME", help="Stored at this time or later.")
-_end: Callable[[Any], Any] = click.option("-e", "--end", metavar="TIME", help="Stored before this time.")
-_tags: Callable[[Any], Any] = click.option("-s", "--tags", default="*", help="Only these tags, as in 'paid || sent'.")
+_begin: Callable[[Any], Any] = click.option(
+    "-b", "--begin", metavar="TIME", help="Only messages stored at or after this time."
+)
+_end: Callable[[Any], Any] = click.option("-e", "--end", metavar="TIME", help="Only messages stored before this time.")
+_tags: Callable[[Any], Any] = click.option("-s", "--tags", default="*", help="Tag filter, such as 'paid || sent'.")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Wanted:
-    """What is to be read: a whole topic, or one queue of it."""
+    """The messages to read, from a whole topic or from one queue."""
 
     topic: str
     broker: str | None = None
@@ -78,25 +80,25 @@ class Wanted:
 @_begin
 @_end
 @_tags
-@click.option("-d", "--body", type=bool, default=True, show_default=True, help="With what each message says?")
+@click.option("-d", "--body", type=bool, default=True, show_default=True, help="Print message bodies.")
 @json_option
 def print_topic(
     namesrv: str, topic: str, begin: str | None, end: str | None, tags: str, body: bool, as_json: bool
 ) -> None:
-    """The messages of a topic, in the order of their times."""
+    """Print a topic's messages in time order."""
     run_async(partial(_print, namesrv, Wanted(topic=topic, begin=begin, end=end, tags=tags), body, as_json))
 
 
 @click.command("printMsgByQueue")
 @namesrv_option
 @_topic
-@click.option("-a", "--broker", required=True, help="Name of the broker.")
-@click.option("-i", "--queue", "number", type=click.IntRange(0), required=True, help="Number of the queue.")
+@click.option("-a", "--broker", required=True, help="Broker name.")
+@click.option("-i", "--queue", "number", type=click.IntRange(0), required=True, help="Queue id.")
 @_begin
 @_end
 @_tags
-@click.option("-d", "--body", type=bool, default=True, show_default=True, help="With what each message says?")
-@click.option("-p", type=bool, hidden=True, expose_value=False, help="mqadmin prints nothing without it.")
+@click.option("-d", "--body", type=bool, default=True, show_default=True, help="Print message bodies.")
+@click.option("-p", type=bool, hidden=True, expose_value=False, help="Ignored. mqadmin requires it to print messages.")
 @json_option
 def print_queue(
     namesrv: str,
@@ -109,7 +111,7 @@ def print_queue(
     body: bool,
     as_json: bool,
 ) -> None:
-    """The messages of one queue."""
+    """Print the messages of one queue."""
     wanted = Wanted(topic=topic, broker=broker, number=number, begin=begin, end=end, tags=tags)
     run_async(partial(_print, namesrv, wanted, body, as_json))
 
@@ -117,11 +119,13 @@ def print_queue(
 @click.command("consumeMessage")
 @namesrv_option
 @_topic
-@click.option("-b", "--broker", help="With -i: name of the broker.")
-@click.option("-i", "--queue", "number", type=click.IntRange(0), help="With -b: number of the queue.")
-@click.option("-o", "--offset", type=click.IntRange(0), help="With -b and -i: begin at this offset.")
-@click.option("-c", "--count", type=click.IntRange(1), default=128, show_default=True, help="At most so many.")
-@click.option("-s", "--begin", metavar="TIME", help="Stored at this time or later.")
+@click.option("-b", "--broker", help="Broker name. Requires -i.")
+@click.option("-i", "--queue", "number", type=click.IntRange(0), help="Queue id. Requires -b.")
+@click.option("-o", "--offset", type=click.IntRange(0), help="Start at this offset. Requires -b and -i.")
+@click.option(
+    "-c", "--count", type=click.IntRange(1), default=128, show_default=True, help="Maximum number of messages."
+)
+@click.option("-s", "--begin", metavar="TIME", help="Only messages stored at or after this time.")
 @_end
 @json_option
 def read_some(
@@ -135,15 +139,18 @@ def read_some(
     end: str | None,
     as_json: bool,
 ) -> None:
-    """Some messages from one place of a topic on; no consumer group has consumed them by that."""
+    """Print messages starting at a time or offset.
+
+    No consumer group's offsets change.
+    """
     if (broker is None) != (number is None) or (offset is not None and number is None):
-        raise click.UsageError("one queue is named by both -b BROKER and -i NUMBER, and -o is an offset of it")
+        raise click.UsageError("-b BROKER and -i NUMBER must be used together, and -o requires both")
     wanted = Wanted(topic=topic, broker=broker, number=number, offset=offset, count=count, begin=begin, end=end)
     run_async(partial(_print, namesrv, wanted, True, as_json))
 
 
 async def _print(namesrv: str, wanted: Wanted, with_body: bool, as_json: bool) -> None:
-    """One line a message as they are read: a topic may be larger than this machine's memory."""
+    """Print one line per message as it is read, since a topic may not fit in memory."""
     found = 0
     async with trimq.connect(namesrv) as mq, mq.pull() as reader, aclosing(_messages(reader, wanted)) as messages:
         async for message in messages:
@@ -180,8 +187,8 @@ async def _messages(reader: trimq.PullConsumer, wanted: Wanted) -> AsyncGenerato
     if wanted.offset is not None:
         at = wanted.offset
         if not first <= at < end:
-            held = f"it holds offsets {first} to {end - 1}" if first < end else "it is empty"
-            raise NoRoute(f"{queue} has no message at {at}", advice=held)
+            held = f"valid offsets are {first} to {end - 1}" if first < end else "the queue is empty"
+            raise NoRoute(f"{queue} has no message at offset {at}", advice=held)
     while at < end:
         batch = await reader.read(queue, at, max=READ_MAX, wait=0, filter=filter)
         for message in batch.messages:
@@ -196,23 +203,23 @@ async def _messages(reader: trimq.PullConsumer, wanted: Wanted) -> AsyncGenerato
 @click.command("queryCq")
 @namesrv_option
 @_topic
-@click.option("-q", "--queue", "number", type=click.IntRange(0), required=True, help="Number of the queue.")
-@click.option("-i", "--index", type=click.IntRange(0), required=True, help="Offset to begin at.")
+@click.option("-q", "--queue", "number", type=click.IntRange(0), required=True, help="Queue id.")
+@click.option("-i", "--index", type=click.IntRange(0), required=True, help="Offset to start at.")
 @click.option("-c", "--count", type=click.IntRange(1, 1024), default=10, show_default=True)
-@click.option("-b", "--broker", help="Name or address of the broker.  [default: the only one that has the topic]")
-@click.option("-g", "--group", help="Say, too, whether this consumer group's filter takes each.")
+@click.option("-b", "--broker", help="Broker name or address. Required if several brokers have the topic.")
+@click.option("-g", "--group", help="Also show whether each message matches this consumer group's filter.")
 @json_option
 @with_admin
 async def index(
     admin: Admin, topic: str, number: int, index: int, count: int, broker: str | None, group: str | None, as_json: bool
 ) -> None:
-    """What a queue's index has of its messages: place and size in the log, and the number of the tag."""
+    """Show a queue's index: each message's log position, size and tag hash."""
     if broker is None:
         broker, *others = having = sorted(
             each.brokerName for each in (await known_route(admin.session, topic)).queueDatas
         )
         if others:
-            fail(f"-b is missing: {topic} is on {', '.join(having)}", 2)
+            fail(f"-b is required because {topic} is on several brokers: {', '.join(having)}", 2)
     found = await admin.queue_index(trimq.Queue(topic, broker, number), index, count, group=group or "")
     names = ["offset", "position", "bytes", "tag code", *(["taken"] if group else [])]
     rows = [astuple(entry)[: len(names)] for entry in found.entries]
@@ -220,13 +227,13 @@ async def index(
         units = [dict(zip((name.replace(" ", "_") for name in names), row, strict=True)) for row in rows]
         print_json({"min": found.first, "max": found.end, "units": units})
         return
-    print_table(names, rows)
-    echo(f"the queue holds offsets from {found.first} to before {found.end}")
+    print_table(["matches" if name == "taken" else name for name in names], rows)
+    echo(f"min offset {found.first}, max offset {found.end} (exclusive)")
 
 
 @dataclass(frozen=True, slots=True)
 class SendTime:
-    """How long sends to one broker took, one after the other."""
+    """The latency of sequential sends to one broker."""
 
     broker: str
     sent: int
@@ -236,14 +243,19 @@ class SendTime:
     p99_ms: float
     max_ms: float
     error: str = ""
-    """The last failure. If no send succeeded, the times are 0 and mean nothing."""
+    """The last error. If no send succeeded, the latencies are 0 and meaningless."""
 
 
 _amount: Callable[[Any], Any] = click.option(
-    "-a", "--amount", type=click.IntRange(1), default=100, show_default=True, help="So many messages to each broker."
+    "-a",
+    "--amount",
+    type=click.IntRange(1),
+    default=100,
+    show_default=True,
+    help="Number of messages to send to each broker.",
 )
 _size: Callable[[Any], Any] = click.option(
-    "-s", "--size", type=click.IntRange(1), default=128, show_default=True, help="Bytes of each."
+    "-s", "--size", type=click.IntRange(1), default=128, show_default=True, help="Message size in bytes."
 )
 
 
@@ -254,18 +266,24 @@ _size: Callable[[Any], Any] = click.option(
 @_size
 @json_option
 def send_time(namesrv: str, topic: str, amount: int, size: int, as_json: bool) -> None:
-    """How long sends to a topic take, one after the other. The messages stay there: take a topic for tests."""
+    """Measure the latency of sequential sends to a topic.
+
+    The messages remain in the topic, so use a test topic.
+    """
     run_async(partial(_time_sends, namesrv, topic, None, amount, size, as_json))
 
 
 @click.command("clusterRT")
 @namesrv_option
-@click.option("-c", "--cluster", help="Only brokers of this cluster.")
+@click.option("-c", "--cluster", help="Measure only brokers in this cluster.")
 @_amount
 @_size
 @json_option
 def cluster_time(namesrv: str, cluster: str | None, amount: int, size: int, as_json: bool) -> None:
-    """How long sends to each broker take: to the topic that has the broker's name, which nobody else uses."""
+    """Measure send latency for each broker.
+
+    Messages are sent to the system topic that is named after the broker.
+    """
     run_async(partial(_time_sends, namesrv, None, cluster, amount, size, as_json))
 
 
@@ -329,7 +347,7 @@ async def _measured(producer: trimq.Producer, name: str, queue: trimq.Queue, amo
     return SendTime(name, len(took), failed, sum(took) / len(took), p50, p99, took[-1], reason)
 
 
-def fields(found: trimq.Received) -> dict[str, Any]:  # Any: what JSON holds
+def fields(found: trimq.Received) -> dict[str, Any]:  # Any: JSON values
     return {
         "id": found.id,
         "offset_id": found.offset_id,

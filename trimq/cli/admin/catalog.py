@@ -1,4 +1,4 @@
-"""`trimq admin group sync`: the command over `trimq.admin.catalog`."""
+"""`trimq admin group sync`, the command for `trimq.admin.catalog`."""
 
 from __future__ import annotations
 
@@ -22,9 +22,10 @@ __all__ = ["sync"]
 @json_option
 @with_admin
 async def sync(admin: Admin, cluster: str | None, as_json: bool) -> None:
-    """Give each replica group the accounts, consumer group settings and subscriptions that only others have.
+    """Copy missing accounts, consumer group settings and subscriptions between replica groups.
 
-    Nothing is overwritten or deleted, and what any group has deleted is not copied. All groups must be up.
+    Nothing is overwritten or deleted, and entries that any replica group has deleted are not copied. All replica groups
+    must be up.
     """
     groups = await leaders(admin.session, cluster, None)
     added = await copy_catalog(admin.session, groups, groups)
@@ -33,4 +34,4 @@ async def sync(admin: Admin, cluster: str | None, as_json: bool) -> None:
     else:
         echo(*(f"{group}: added {summary(new) or 'nothing'}" for group, new in added.items() if new is not None))
     if older := [group for group, new in added.items() if new is None]:
-        fail(f"the version of {', '.join(older)} takes no catalog: upgrade it")
+        fail(f"the version of {', '.join(older)} does not support the catalog: upgrade it")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from trimq.admin.plural import plural
 from trimq.cli.output import echo, fail, print_json, run_async
 
 if TYPE_CHECKING:
@@ -16,21 +17,23 @@ if TYPE_CHECKING:
 __all__ = ["broker_option", "cluster_option", "confirm_deletion", "report_change", "with_admin", "yes_option"]
 
 cluster_option: Callable[[Any], Any] = click.option(
-    "-c", "--cluster", help="On every broker of this cluster.  [default: the only cluster there is]"
+    "-c", "--cluster", help="Apply to all brokers in this cluster.  [default: the only cluster]"
 )
-broker_option: Callable[[Any], Any] = click.option("-b", "--broker", help="On one broker (name or address) only.")
-yes_option: Callable[[Any], Any] = click.option("--yes", is_flag=True, help="Do not ask.")
+broker_option: Callable[[Any], Any] = click.option(
+    "-b", "--broker", help="Apply only to this broker (name or address)."
+)
+yes_option: Callable[[Any], Any] = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 
 
 def confirm_deletion(*what: str) -> None:
-    """Say what goes, and end the command unless the answer is yes."""
+    """Print what will be deleted and prompt for confirmation. Exit unless the user confirms."""
     echo(*what, err=True)
     try:
         wanted = click.confirm("Delete it?", err=True)
-    except click.Abort:  # nobody is there to answer
+    except click.Abort:  # no input is available
         wanted = False
     if not wanted:
-        fail("nothing was deleted (--yes deletes without a question)")
+        fail("nothing was deleted: pass --yes to skip confirmation")
 
 
 def with_admin(command: Callable[..., Awaitable[None]]) -> Callable[..., None]:
@@ -52,7 +55,7 @@ def with_admin(command: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 async def report_change(
     subject: str, change: Awaitable[Sequence[Outcome]], as_json: bool, *, done: str = "done"
 ) -> None:
-    """Print the outcome of a change at each server. Ends the command with status 1 if one of them failed."""
+    """Print the outcome of a change at each server. Exit with status 1 if any failed."""
     from trimq.admin.session import ChangeFailed
 
     try:
@@ -74,4 +77,4 @@ async def report_change(
     if as_json:
         print_json(rows)
     if failed := sum(not row["ok"] for row in rows):
-        fail(f"{failed} of {len(rows)} servers did not take it: once the reason is gone, the same command is safe")
+        fail(f"the change failed on {failed} of {plural(len(rows), 'server')}: fix the cause and run the command again")

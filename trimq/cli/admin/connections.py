@@ -1,6 +1,4 @@
-"""`trimq admin` commands for connected clients: which there are, from where, with what, and what consumers say of
-themselves.
-"""
+"""`trimq admin` commands for connected clients: their addresses, versions and self-reported status."""
 
 from __future__ import annotations
 
@@ -10,6 +8,7 @@ import click
 
 from trimq.admin.api import Admin
 from trimq.admin.consumers import Member, running_info_at
+from trimq.admin.plural import plural
 from trimq.admin.session import in_parallel
 from trimq.admin.times import utc
 from trimq.cli.admin.common import (
@@ -28,14 +27,14 @@ __all__ = ["consumer_connection", "consumer_status", "producer_connection", "pro
 @click.command("consumerConnection")
 @namesrv_option
 @click.option("-g", "--group", required=True, help="Consumer group.")
-@click.option("-b", "--broker", help="Only who is connected to this broker.")
+@click.option("-b", "--broker", help="Show only members connected to this broker.")
 @json_option
 @with_admin
 async def consumer_connection(admin: Admin, group: str, broker: str | None, as_json: bool) -> None:
-    """Members of a consumer group that are connected, and what they subscribe to."""
+    """List a consumer group's connected members and their subscriptions."""
     found = await admin.group_members(group, broker=broker)
     if not found.members:
-        raise NoRoute(f"no member of {group} is connected", advice="trimq group list shows who has some")
+        raise NoRoute(f"no member of {group} is connected", advice="see trimq group list for groups with members")
     if as_json:
         kind = {"group": group, "type": found.type, "model": found.model, "from": found.start}
         members = [_plain(member) for member in found.members]
@@ -52,18 +51,18 @@ async def consumer_connection(admin: Admin, group: str, broker: str | None, as_j
 @click.command("producerConnection")
 @namesrv_option
 @click.option("-g", "--group", required=True, help="Producer group.")
-@click.option("-t", "--topic", help="Only who is connected to brokers of this topic.")
+@click.option("-t", "--topic", help="Show only members connected to this topic's brokers.")
 @json_option
 @with_admin
 async def producer_connection(admin: Admin, group: str, topic: str | None, as_json: bool) -> None:
-    """Members of a producer group that are connected."""
+    """List a producer group's connected members."""
     members = await admin.producer_members(group, topic)
     if not members:
         route = await admin.session.route(topic) if topic else None
         brokers = sorted(each.brokerName for each in route.queueDatas) if route else await admin.session.leaders()
         raise NoRoute(
-            f"no member of the producer group {group} is connected to {', '.join(brokers)}",
-            advice="a producer connects when it first sends, and its group's name is what the program gave it",
+            f"no member of producer group {group} is connected to {', '.join(brokers)}",
+            advice="producers connect on their first send; check the group name in the application",
         )
     if as_json:
         print_json([_plain(member) for member in members])
@@ -78,36 +77,37 @@ async def producer_connection(admin: Admin, group: str, topic: str | None, as_js
 @json_option
 @with_admin
 async def producers(admin: Admin, cluster: str | None, broker: str | None, as_json: bool) -> None:
-    """All producer groups with their connected members, and when each was last heard."""
+    """List producer groups, their connected members and last heartbeats."""
     found = await admin.producers(cluster=cluster, broker=broker)
     names = ("group", "client", "host", "language", "heard")
     rows = [[each.group, each.client_id, each.host, each.language, utc(each.last_ms)] for each in found]
     if as_json:
         print_json([dict(zip(names, row, strict=True)) for row in rows])
     else:
-        print_table([*names[:-1], "last heard (UTC)"], rows)
+        print_table([*names[:-1], "last heartbeat (UTC)"], rows)
 
 
 @click.command("consumerStatus")
 @namesrv_option
 @click.option("-g", "--group", required=True, help="Consumer group.")
-@click.option("-i", "--client", help="Only this member, queue by queue.")
-@click.option("-b", "--broker", help="Only who is connected to this broker.")
-@click.option("-s", "--stack", "--jstack", "stacks", is_flag=True, help="With what each of its threads is doing.")
+@click.option("-i", "--client", help="Show only this member, with details per queue.")
+@click.option("-b", "--broker", help="Show only members connected to this broker.")
+@click.option("-s", "--stack", "--jstack", "stacks", is_flag=True, help="Include stack traces.")
 @json_option
 @with_admin
 async def consumer_status(
     admin: Admin, group: str, client: str | None, broker: str | None, stacks: bool, as_json: bool
 ) -> None:
-    """What the members of a consumer group say of themselves, and whether they subscribe alike.
+    """Show the status that each member of a consumer group reports.
 
-    Exit status 1 when they do not: then some messages reach nobody. Also when a member does not respond.
+    Exits with status 1 if a member does not respond, or if the members' subscriptions differ, in which case some
+    messages are never delivered.
     """
     found = await admin.group_members(group, broker=broker)
     at, warnings = {each.client_id: each.broker for each in found.members}, found.warnings
     if not at or client not in (None, *at):
         who = f"{client} of {group} is not" if client else f"no member of {group} is"
-        raise NoRoute(f"{who} connected", advice=f"connected now: {', '.join(at) or 'nobody'}")
+        raise NoRoute(f"{who} connected", advice=f"connected members: {', '.join(at) or 'none'}")
     members = list(at) if client is None else [client]
 
     async def one(member: str) -> ConsumerRunningInfo | TrimqError:
@@ -132,11 +132,14 @@ async def consumer_status(
         for member, info in infos.items():
             _show_status(member, info, client is not None)
     if warnings:
-        fail(f"the members of {group} subscribe differently, so some messages reach nobody: {'; '.join(warnings)}")
+        fail(
+            f"members of {group} have inconsistent subscriptions, so some messages are never delivered: "
+            f"{'; '.join(warnings)}"
+        )
     if silent := sorted(infos.keys() - running.keys()):
         fail(f"the state of {', '.join(silent)} is unknown: {infos[silent[0]]}")
     if not as_json and client is None:
-        echo(f"{len(members)} members, which subscribe alike")
+        echo(f"{plural(len(members), 'member')}, subscriptions are consistent")
 
 
 def _member(member: str, info: ConsumerRunningInfo | TrimqError) -> dict[str, object]:
@@ -170,7 +173,8 @@ def _show_status(member: str, info: ConsumerRunningInfo | TrimqError, each_queue
         echo(f"{member}: {info}", "")
         return
     held = sum(queue.cachedMsgCount for queue in info.queues.values())
-    echo(f"{member} {'pops' if info.pops else f'has {len(info.queues)} queues'} and holds {held} messages")
+    assigned = "pop consumer" if info.pops else plural(len(info.queues), "queue")
+    echo(f"{member}: {assigned}, {plural(held, 'message')} held")
     if each_queue and not info.pops:
         rows = [
             [mq.topic, mq.brokerName, mq.queueId, q.commitOffset, q.cachedMsgCount, utc(q.lastConsumeTimestamp)]
@@ -184,7 +188,7 @@ def _show_status(member: str, info: ConsumerRunningInfo | TrimqError, each_queue
         for topic, s in sorted(info.statuses.items())
     ]
     if rates:
-        print_table(["topic", "done/s", "failed/s", "ms each"], rows=rates)
+        print_table(["topic", "done/s", "failed/s", "ms/message"], rows=rates)
     if info.stacks:
         echo(*info.stacks.split("\n"))
     echo()

@@ -1,14 +1,14 @@
-"""`trimq admin` commands for consumer groups: which there are, their lag and settings, and `consumer`.
+"""`trimq admin` commands for consumer groups: listing, lag, settings, offsets and savepoints.
 
-`trimq admin consumer` moves a group's offsets while it runs, and shows which position each member has reached.
-`consumer history`, `consumer replay` and `cut` go back in the log.
-
-`trimq admin statsAll`, `brokerConsumeStats`: what goes through topics, and where consumer groups are late.
+`trimq admin consumer` resets a group's offsets while it runs, and shows each member's position. `consumer history`,
+`consumer replay` and `savepoint` work with past positions in the log. `statsAll` and `brokerConsumeStats` show topic
+throughput and lag.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import copy
 from dataclasses import asdict
 from functools import partial
 
@@ -25,7 +25,8 @@ from trimq.admin.consumers import (
     traffic,
     whole_progress,
 )
-from trimq.admin.history import Cut
+from trimq.admin.history import Savepoint
+from trimq.admin.plural import plural
 from trimq.admin.session import in_parallel, leaders
 from trimq.admin.topics import topic_kind
 from trimq.cli.admin.common import (
@@ -65,6 +66,7 @@ __all__ = [
     "read_position",
     "read_retry_delays",
     "reset_by_time",
+    "savepoint",
     "stats_all",
     "update_group",
 ]
@@ -75,13 +77,13 @@ __all__ = [
 @json_option
 @with_admin
 async def list_groups(admin: Admin, as_json: bool) -> None:
-    """All consumer groups: who is connected, where they are known."""
+    """List all consumer groups with their members, lag and brokers."""
     rows = await _visible_summaries(admin, None)
     if as_json:
         print_json([asdict(row) for row in rows])
         return
     print_table(
-        ["group", "consumers", "model", "topics", "behind", "brokers"],
+        ["group", "consumers", "model", "topics", "lag", "brokers"],
         [[row.group, row.consumers, row.model, row.topics, row.behind, " ".join(row.brokers)] for row in rows],
     )
 
@@ -89,11 +91,11 @@ async def list_groups(admin: Admin, as_json: bool) -> None:
 @click.command("consumerProgress")
 @namesrv_option
 @click.option("-g", "--group", help="Show every queue of this consumer group.")
-@click.option("-t", "--topic", help="Only this topic, and who reads it.")
+@click.option("-t", "--topic", help="Show only this topic and the groups that read it.")
 @json_option
 @with_admin
 async def consumer_progress(admin: Admin, group: str | None, topic: str | None, as_json: bool) -> None:
-    """How far consumer groups are behind: all in short, or one by queue."""
+    """Show the lag of all consumer groups, or of one group per queue."""
     await (_all(admin, topic, as_json) if group is None else _one(admin, group, topic, as_json))
 
 
@@ -101,17 +103,17 @@ async def _one(admin: Admin, group: str, topic: str | None, as_json: bool) -> No
     leaders = await admin.session.leaders(topic=topic or "")
     known = await whole_progress(admin.session, group, topic or "", leaders.values())
     if not any(part.offsetTable for part in known) and group not in await groups_by_broker(admin.session, leaders):
-        raise NoRoute(f"consumer group {group} is not known", advice="trimq group list shows all")
+        raise NoRoute(f"consumer group {group} does not exist", advice="see trimq group list")
     lags = sorted(lag for part in known for lag in lags_of(part, topic))
     behind = sum(lag.behind for lag in lags)
     if as_json:
         print_json({"group": group, "behind": behind, "queues": [asdict(lag) for lag in lags]})
         return
     print_table(
-        ["topic", "broker", "queue", "end", "offset", "behind", "last consumed (UTC)"],
+        ["topic", "broker", "queue", "end", "offset", "lag", "last consumed (UTC)"],
         [[g.topic, g.broker, g.queue, g.broker_offset, g.consumer_offset, g.behind, g.last_time] for g in lags],
     )
-    echo(f"{group} is {behind} messages behind")
+    echo(f"{group} has a lag of {plural(behind, 'message')}")
 
 
 async def _all(admin: Admin, topic: str | None, as_json: bool) -> None:
@@ -120,7 +122,7 @@ async def _all(admin: Admin, topic: str | None, as_json: bool) -> None:
         print_json([asdict(row) for row in rows])
         return
     print_table(
-        ["group", "consumers", "model", "topics", "behind"],
+        ["group", "consumers", "model", "topics", "lag"],
         [[row.group, row.consumers, row.model, row.topics, row.behind] for row in rows],
     )
     for row in rows:
@@ -148,7 +150,7 @@ _SETTINGS = {
     "slow_broker_id": "whichBrokerWhenConsumeSlowly",
     "notify": "notifyConsumerIdsChangedEnable",
 }
-"""Options of `updateSubGroup` to the names in a group's configuration."""
+"""Option of `updateSubGroup` → key in a consumer group's configuration."""
 
 
 def _attributes(ctx: click.Context, param: click.Parameter, text: str | None) -> dict[str, str] | None:
@@ -156,12 +158,12 @@ def _attributes(ctx: click.Context, param: click.Parameter, text: str | None) ->
         return None
     changes = [each.strip().partition("=") for each in text.split(",")]
     if any(name[:1] != ("+" if equals else "-") for name, equals, _ in changes):
-        raise click.BadParameter("write +NAME=VALUE to set an attribute and -NAME to remove one, with commas between")
+        raise click.BadParameter("expected a comma-separated list of +NAME=VALUE (set) and -NAME (remove)")
     return {name.removeprefix("+"): value for name, _, value in changes}
 
 
 def read_retry_delays(text: str | None) -> object:
-    """The `groupRetryPolicy` that the option describes."""
+    """Parse `--retry-delays` into a `groupRetryPolicy`."""
     if text is None:
         return None
     try:
@@ -176,7 +178,7 @@ def read_retry_delays(text: str | None) -> object:
         raise click.BadParameter(error.message, param_hint="--retry-delays") from None
     except ValueError:
         raise click.BadParameter(
-            "write 1,10,60 or exponential:1,600,2 (seconds), or default", param_hint="--retry-delays"
+            "expected seconds as in 1,10,60 or exponential:1,600,2, or default", param_hint="--retry-delays"
         ) from None
     return to_builtins(GroupRetryPolicy.of(policy))
 
@@ -186,13 +188,13 @@ def read_retry_delays(text: str | None) -> object:
 @click.option("-g", "--group", required=True, help="Consumer group.")
 @cluster_option
 @broker_option
-@click.option("-s", "--consume-enable", type=bool, help="May it consume?")
-@click.option("-m", "--from-min", type=bool, help="May it begin at the first message?")
-@click.option("-d", "--broadcast", type=bool, help="May its members broadcast?")
-@click.option("-o", "--orderly", type=bool, help="Does it consume in order?")
-@click.option("-q", "--retry-queues", type=click.IntRange(0), help="Queues of its retry topic.")
+@click.option("-s", "--consume-enable", type=bool, help="Allow the group to consume.")
+@click.option("-m", "--from-min", type=bool, help="Allow starting at the first message.")
+@click.option("-d", "--broadcast", type=bool, help="Allow broadcast consumption.")
+@click.option("-o", "--orderly", type=bool, help="Consume in order.")
+@click.option("-q", "--retry-queues", type=click.IntRange(0), help="Number of queues in the retry topic.")
 @click.option(
-    "-r", "--retry-max", type=click.IntRange(-1), help="Retries before a message is a dead letter; -1 for no limit."
+    "-r", "--retry-max", type=click.IntRange(-1), help="Retries before a message is dead-lettered; -1 for no limit."
 )
 @click.option(
     "-p",
@@ -200,18 +202,24 @@ def read_retry_delays(text: str | None) -> object:
     callback=lambda _context, _option, text: read_retry_delays(text),
     help="Seconds between attempts: a list (1,10,60), exponential:INITIAL,MAX,MULTIPLIER, default, or mqadmin's JSON.",
 )
-@click.option("-i", "--broker-id", type=click.IntRange(0), help="Replica that it reads from.")
-@click.option("-w", "--slow-broker-id", type=click.IntRange(0), help="Replica for a group that is far behind.")
-@click.option("-a", "--notify", type=bool, help="Tell members when one comes or goes?")
+@click.option("-i", "--broker-id", type=click.IntRange(0), help="Broker id of the replica to read from.")
 @click.option(
-    "--attributes", callback=_attributes, metavar="+NAME=VALUE,-NAME", help="Attributes to set and to remove."
+    "-w",
+    "--slow-broker-id",
+    type=click.IntRange(0),
+    help="Broker id of the replica to read from when the group is far behind.",
 )
+@click.option("-a", "--notify", type=bool, help="Notify members when a member joins or leaves.")
+@click.option("--attributes", callback=_attributes, metavar="+NAME=VALUE,-NAME", help="Attributes to set or remove.")
 @json_option
 @with_admin
 async def update_group(
     admin: Admin, group: str, cluster: str | None, broker: str | None, as_json: bool, **settings: object
 ) -> None:
-    """Create a consumer group, or change what is given and leave the rest; tells the values before and now."""
+    """Create a consumer group or change its settings.
+
+    Settings that are not given stay unchanged. Prints the old and new values.
+    """
     wanted = {_SETTINGS[option]: value for option, value in settings.items() if value is not None}
     await report_change(group, admin.update_group(group, settings=wanted, cluster=cluster, broker=broker), as_json)
 
@@ -222,7 +230,7 @@ async def update_group(
 @json_option
 @with_admin
 async def group_config(admin: Admin, group: str, as_json: bool) -> None:
-    """The settings of a consumer group at each broker that knows it."""
+    """Show a consumer group's settings on each broker."""
     found = await admin.group_settings(group)
     if as_json:
         print_json(found)
@@ -236,25 +244,34 @@ async def group_config(admin: Admin, group: str, as_json: bool) -> None:
 @click.option("-g", "--group", required=True, help="Consumer group.")
 @cluster_option
 @broker_option
-@click.option("-r", "--remove-offset", type=bool, default=False, show_default=True, help="Forget where it stands, too?")
+@click.option(
+    "-r", "--remove-offset", type=bool, default=False, show_default=True, help="Also delete the group's offsets."
+)
 @yes_option
 @json_option
 @with_admin
 async def delete_group(
     admin: Admin, group: str, cluster: str | None, broker: str | None, remove_offset: bool, yes: bool, as_json: bool
 ) -> None:
-    """Delete a consumer group with its retries and dead letters; says first what goes, and asks."""
+    """Delete a consumer group with its retries and dead letters.
+
+    Shows what will be deleted and asks for confirmation.
+    """
     if not yes:
-        await admin.group_settings(group, cluster=cluster, broker=broker)  # raises if there is no such group
+        await admin.group_settings(group, cluster=cluster, broker=broker)  # raises if the group does not exist
         members = len((await admin.group_members(group, broker=broker)).members)
         count = sum(
             each.messages for each in await admin.topic_queues(dlq_topic(group), cluster=cluster, broker=broker)
         )
-        offsets = "are forgotten" if remove_offset else "stay, for a group of the same name (-r true forgets them)"
-        back = " (they make it anew)" if members else ""
+        offsets = (
+            "will be deleted"
+            if remove_offset
+            else "will be kept for a new group of the same name (pass -r true to delete them)"
+        )
+        back = " (which will recreate it)" if members else ""
         confirm_deletion(
-            f"{group} has {members} members connected{back} and {count} dead letters, which go with it;"
-            f" its offsets {offsets}"
+            f"{group} has {plural(members, 'connected member')}{back} and {plural(count, 'dead letter')} to "
+            f"delete; its offsets {offsets}"
         )
     change = admin.delete_group(group, offsets=remove_offset, cluster=cluster, broker=broker)
     await report_change(group, change, as_json, done="deleted")
@@ -262,25 +279,38 @@ async def delete_group(
 
 @click.group("consumer")
 def consumer() -> None:
-    """Move a consumer group while it runs; see where its members are."""
+    """Reset, copy and inspect consumer group offsets."""
 
 
 @consumer.command("reset")
 @click.option("-g", "--group", required=True, help="Consumer group.")
 @click.option("-t", "--topic", required=True)
-@click.option("-s", "--to", "to", required=True, metavar="first|last|TIME|OFFSET", help="TIME as 2031-05-01T12:00.")
-@click.option("-q", "--queue", "queue", metavar="BROKER:NUMBER", help="Only this queue; needed with OFFSET.")
-@click.option("--only-back", is_flag=True, help="Leave queues alone where it would go forward.")
+@click.option(
+    "-s",
+    "--to",
+    "to",
+    required=True,
+    metavar="first|last|TIME|OFFSET",
+    help="New position. TIME is like 2031-05-01T12:00.",
+)
+@click.option("-q", "--queue", "queue", metavar="BROKER:NUMBER", help="Reset only this queue. Required with OFFSET.")
+@click.option("--only-back", is_flag=True, help="Only move offsets backwards.")
 @namesrv_option
 @json_option
 @with_admin
 async def reset(
     admin: Admin, group: str, topic: str, to: str, queue: str | None, only_back: bool, as_json: bool
 ) -> None:
-    """Have GROUP go on from another place: its members are moved at once."""
+    """Reset a consumer group's offsets.
+
+    Running members move to the new position immediately.
+    """
     place = read_position(to)
     if isinstance(place, int) and queue is None:
-        fail(f"--to {to}: an offset belongs to one queue, give it with -q BROKER:NUMBER; a time is 2031-05-01T12:00", 2)
+        fail(
+            f"--to {to} is an offset, which requires -q BROKER:NUMBER; for a time, use a format like 2031-05-01T12:00",
+            2,
+        )
     only = _queue(topic, queue) if queue else None
     await _reset(admin, group, topic, place, only, not only_back, as_json)
 
@@ -293,7 +323,7 @@ async def _reset(
         named = [each.name for each in known if only.group in (each.name, *each.addresses.values())]
         if not named:
             names = ", ".join(each.name for each in known)
-            raise NoRoute(f"broker {only.group} is not registered", advice=f"known: {names}")
+            raise NoRoute(f"broker {only.group} is not registered", advice=f"available: {names}")
         only = Queue(topic, named[0], only.id)
     _show(await admin.reset(group, topic, to=place, queue=only, force=force), as_json)
 
@@ -303,12 +333,17 @@ async def _reset(
 @click.option("-g", "--group", required=True, help="Consumer group.")
 @click.option("-t", "--topic", required=True)
 @click.option(
-    "-s", "--timestamp", metavar="now|MILLISECONDS|TIME", help="TIME as 2031-05-01#12:00:00:000; now skips the rest."
+    "-s",
+    "--timestamp",
+    metavar="now|MILLISECONDS|TIME",
+    help="TIME is like 2031-05-01#12:00:00:000. now skips the whole backlog.",
 )
-@click.option("-f", "--force", type=bool, default=True, show_default=True, help="false: only where that goes back.")
-@click.option("-b", "--broker", help="Name or address of the broker that has the queue of -q.")
-@click.option("-q", "--queue", "number", type=click.IntRange(0), help="Only this queue.")
-@click.option("-o", "--offset", type=click.IntRange(0), help="With -q: this offset instead of a time.")
+@click.option(
+    "-f", "--force", type=bool, default=True, show_default=True, help="If false, only move offsets backwards."
+)
+@click.option("-b", "--broker", help="Broker name or address. Requires -q.")
+@click.option("-q", "--queue", "number", type=click.IntRange(0), help="Reset only this queue. Requires -b.")
+@click.option("-o", "--offset", type=click.IntRange(0), help="Reset to this offset instead of a time. Requires -q.")
 @json_option
 @with_admin
 async def reset_by_time(
@@ -322,11 +357,14 @@ async def reset_by_time(
     offset: int | None,
     as_json: bool,
 ) -> None:
-    """Have a consumer group go on from a time, as `consumer reset` does: its members are moved at once."""
+    """Reset a consumer group's offsets to a time.
+
+    As with `consumer reset`, running members move to the new position immediately.
+    """
     if (timestamp is None) == (offset is None):
-        raise click.UsageError("say from where: -s TIME, or -o OFFSET with -b and -q")
+        raise click.UsageError("specify either -s TIME, or -o OFFSET with -b and -q")
     if (broker is None) != (number is None) or (offset is not None and number is None):
-        raise click.UsageError("one queue is named by both -b BROKER and -q NUMBER")
+        raise click.UsageError("-b BROKER and -q NUMBER must be used together, and -o requires both")
     only = None if broker is None else _queue(topic, f"{broker}:{number}")
     place = offset if timestamp is None else _time(timestamp)
     assert place is not None
@@ -334,7 +372,7 @@ async def reset_by_time(
 
 
 def _time(text: str) -> Position:
-    """As mqadmin has it: `now` and -1 are the end, 0 is before everything."""
+    """Parse a time as mqadmin does: `now` and -1 mean the end of the queue, and 0 the start."""
     ends = {"now": Start.LAST, "-1": Start.LAST, "0": Start.FIRST}
     return ends.get(text.strip().lower()) or read_time(text, "-s")
 
@@ -346,17 +384,17 @@ def _time(text: str) -> Position:
 @json_option
 @with_admin
 async def skip(admin: Admin, group: str, topic: str, as_json: bool) -> None:
-    """Skip what GROUP has not consumed: it goes on with what is sent from now on.
+    """Skip a consumer group's backlog in a topic.
 
-    Messages in the group's retry topics, and push retries in their delay, still come.
+    Messages in the group's retry topics, and push retries that are waiting for their delay, are still delivered.
     """
     await _reset(admin, group, topic, read_position("last"), None, True, as_json)
 
 
 @consumer.command("clone")
-@click.option("-s", "--source", required=True, help="Consumer group that is copied.")
-@click.option("-d", "--destination", required=True, help="Consumer group that then stands where the source stands.")
-@click.option("-t", "--topic", default="", help="Only this topic; else all of the source's.")
+@click.option("-s", "--source", required=True, help="Consumer group to copy offsets from.")
+@click.option("-d", "--destination", required=True, help="Consumer group to copy offsets to.")
+@click.option("-t", "--topic", default="", help="Copy only this topic.  [default: all of the source's]")
 @namesrv_option
 @json_option
 @with_admin
@@ -366,7 +404,7 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, as_json
     if as_json:
         print_json({"source": source, "destination": destination, "topic": topic or None})
     else:
-        echo(f"{destination} stands where {source} stands")
+        echo(f"copied the offsets of {source} to {destination}")
 
 
 @consumer.command("where")
@@ -376,7 +414,7 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, as_json
 @json_option
 @with_admin
 async def where(admin: Admin, group: str, topic: str, as_json: bool) -> None:
-    """What each connected member says it has reached."""
+    """Show the offsets that each connected member reports."""
     found = await admin.positions(group, topic)
     if as_json:
         print_json({client: {str(q): at for q, at in sorted(table.items())} for client, table in found.items()})
@@ -401,14 +439,14 @@ def read_position(text: str) -> Position:
 def _queue(topic: str, text: str) -> Queue:
     broker, sep, number = text.rpartition(":")
     if not sep or not number.isascii() or not number.isdigit():
-        fail(f"-q {text}: a queue is written BROKER:NUMBER, as in broker-a:0", 2)
+        fail(f"-q {text}: expected BROKER:NUMBER, such as broker-a:0", 2)
     return Queue(topic, broker, int(number))
 
 
 _topics = click.option("-t", "--topic", "topics", multiple=True, help="Only this topic. Repeatable.")
-_at = click.option("--at", required=True, metavar="TIME", help="As in 2031-05-01T12:00, or 90m for so long ago.")
-_into = click.option("--into", required=True, metavar="GROUP", help="The new consumer group.")
-_cut_name = click.option("--name", required=True, help="Of the cut.")
+_at = click.option("--at", required=True, metavar="TIME", help="A time such as 2031-05-01T12:00, or 90m (ago).")
+_into = click.option("--into", required=True, metavar="GROUP", help="Name of the new consumer group.")
+_savepoint_name = click.option("--name", required=True, help="Savepoint name.")
 
 
 @consumer.command("history")
@@ -419,7 +457,7 @@ _cut_name = click.option("--name", required=True, help="Of the cut.")
 @json_option
 @with_admin
 async def history(admin: Admin, group: str, at: str, topics: tuple[str, ...], as_json: bool) -> None:
-    """Where a consumer group stood at a time."""
+    """Show a consumer group's offsets at a past time."""
     when = read_time(at, "--at")
     _show(await admin.offsets_at(group, when, *topics), as_json)
 
@@ -433,84 +471,91 @@ async def history(admin: Admin, group: str, at: str, topics: tuple[str, ...], as
 @json_option
 @with_admin
 async def replay(admin: Admin, group: str, at: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
-    """Have a new consumer group begin where another one stood at a time."""
+    """Start a new consumer group at another's past offsets."""
     when = read_time(at, "--at")
     offsets = await admin.offsets_at(group, when, *topics)
     await admin.replay(into, offsets)
     _show(offsets, as_json)
 
 
-@click.group("cut")
-def cut() -> None:
-    """Named places in the log, across all topics: create, list, show, replay, delete."""
+@click.group("savepoint")
+def savepoint() -> None:
+    """Savepoints: named positions in the log, across all topics."""
 
 
-@cut.command("create")
+@savepoint.command("create")
 @namesrv_option
-@_cut_name
+@_savepoint_name
 @json_option
 @with_admin
-async def cut_create(admin: Admin, name: str, as_json: bool) -> None:
-    """Give a name to the present ends of all queues."""
-    _show_cuts([await admin.create_cut(name)], as_json)
+async def savepoint_create(admin: Admin, name: str, as_json: bool) -> None:
+    """Create a savepoint at the current end of all queues."""
+    _show_savepoints([await admin.create_savepoint(name)], as_json)
 
 
-@cut.command("list")
+@savepoint.command("list")
 @namesrv_option
 @json_option
 @with_admin
-async def cut_list(admin: Admin, as_json: bool) -> None:
-    """All cuts, the oldest first."""
-    _show_cuts(await admin.cuts(), as_json)
+async def savepoint_list(admin: Admin, as_json: bool) -> None:
+    """List all savepoints, oldest first."""
+    _show_savepoints(await admin.savepoints(), as_json)
     await admin.session.require_all()
 
 
-@cut.command("show")
+@savepoint.command("show")
 @namesrv_option
-@_cut_name
+@_savepoint_name
 @_topics
 @json_option
 @with_admin
-async def cut_show(admin: Admin, name: str, topics: tuple[str, ...], as_json: bool) -> None:
-    """The first offset after a cut in each queue."""
-    _show(await admin.cut_offsets(name, *topics), as_json)
+async def savepoint_show(admin: Admin, name: str, topics: tuple[str, ...], as_json: bool) -> None:
+    """Show the first offset after a savepoint in each queue."""
+    _show(await admin.savepoint_offsets(name, *topics), as_json)
 
 
-@cut.command("replay")
+@savepoint.command("replay")
 @namesrv_option
-@_cut_name
+@_savepoint_name
 @_into
 @_topics
 @json_option
 @with_admin
-async def cut_replay(admin: Admin, name: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
-    """Have a new consumer group begin at a cut."""
-    offsets = await admin.cut_offsets(name, *topics)
+async def savepoint_replay(admin: Admin, name: str, into: str, topics: tuple[str, ...], as_json: bool) -> None:
+    """Start a new consumer group at a savepoint."""
+    offsets = await admin.savepoint_offsets(name, *topics)
     await admin.replay(into, offsets)
     _show(offsets, as_json)
 
 
-@cut.command("delete")
+@savepoint.command("delete")
 @namesrv_option
-@_cut_name
+@_savepoint_name
 @json_option
 @with_admin
-async def cut_delete(admin: Admin, name: str, as_json: bool) -> None:
-    """Forget a cut; messages stay. Exit status 1 when there is none of this name."""
-    if not await admin.delete_cut(name):
-        fail(f"there is no cut {name}: trimq admin cut list shows all")
+async def savepoint_delete(admin: Admin, name: str, as_json: bool) -> None:
+    """Delete a savepoint.
+
+    No messages are deleted. Exits with status 1 if the savepoint does not exist.
+    """
+    if not await admin.delete_savepoint(name):
+        fail(f"savepoint {name} does not exist: see trimq admin savepoint list")
     if as_json:
         print_json({"name": name, "deleted": True})
     else:
-        echo(f"{name}: deleted")
+        echo(f"deleted savepoint {name}")
 
 
-def _show_cuts(cuts: Sequence[Cut], as_json: bool) -> None:
+cut = copy(savepoint)  # alias: the released name of the command
+cut.name, cut.hidden = "cut", True
+
+
+def _show_savepoints(savepoints: Sequence[Savepoint], as_json: bool) -> None:
     if as_json:
-        print_json([{**asdict(each), "at": each.at.isoformat()} for each in cuts])
+        print_json([{**asdict(each), "at": each.at.isoformat()} for each in savepoints])
     else:
-        rows = [[c.name, f"{c.at:%Y-%m-%d %H:%M:%S}", " ".join(c.groups), " ".join(c.missing)] for c in cuts]
-        print_table(["cut", "made (UTC)", "brokers", "missing"], rows)
+        rows = [[c.name, f"{c.at:%Y-%m-%d %H:%M:%S}", " ".join(c.groups), " ".join(c.missing)] for c in savepoints]
+        print_table(["savepoint", "created (UTC)", "brokers", "missing"], rows)
 
 
 def _show(offsets: Mapping[Queue, int], as_json: bool) -> None:
@@ -523,16 +568,19 @@ def _show(offsets: Mapping[Queue, int], as_json: bool) -> None:
 
 @click.command("statsAll")
 @namesrv_option
-@click.option("-t", "--topic", help="Only this topic.")
-@click.option("-a", "--active", is_flag=True, help="Only topics with messages within 24 hours.")
+@click.option("-t", "--topic", help="Show only this topic.")
+@click.option("-a", "--active", is_flag=True, help="Show only topics with traffic in the last 24 hours.")
 @json_option
 @with_admin
 async def stats_all(admin: Admin, topic: str | None, active: bool, as_json: bool) -> None:
-    """What came and went by topic and consumer group, and which topics nobody reads."""
+    """Show message rates by topic and consumer group.
+
+    A topic that no consumer group reads is listed with the group (none).
+    """
     topics = [topic] if topic else [each for each in await admin.session.topics() if not _internal(each)]
     await admin.session.require_all(topic=topic or "")
     at = await admin.session.leaders()
-    with progress("asking", len(topics)) as moved:
+    with progress("querying", len(topics)) as moved:
 
         async def one(name: str) -> list[Traffic]:
             found = await traffic(admin.session, name, at)
@@ -545,7 +593,7 @@ async def stats_all(admin: Admin, topic: str | None, active: bool, as_json: bool
         print_json([asdict(row) for row in rows])
         return
     print_table(
-        ["topic", "group", "behind", "in/s", "out/s", "in 24 h", "out 24 h"],
+        ["topic", "group", "lag", "in/s", "out/s", "in 24 h", "out 24 h"],
         [
             [r.topic, r.group or "(none)", r.behind, f"{r.in_per_s:.1f}", f"{r.out_per_s:.1f}", r.in_day, r.out_day]
             for r in rows
@@ -561,13 +609,13 @@ def _internal(topic: str) -> bool:
 @namesrv_option
 @cluster_option
 @broker_option
-@click.option("-l", "--level", type=click.IntRange(0), default=0, help="Only queues with at least so many to come.")
+@click.option("-l", "--level", type=click.IntRange(0), default=0, help="Show only queues with at least this much lag.")
 @json_option
 @with_admin
 async def broker_consume_stats(
     admin: Admin, cluster: str | None, broker: str | None, level: int, as_json: bool
 ) -> None:
-    """Consumer groups of a broker queue by queue, those furthest behind first."""
+    """Show each consumer group's lag per queue, largest first."""
     at = await leaders(admin.session, cluster, broker)
     late = [
         (group, lag)
@@ -582,7 +630,7 @@ async def broker_consume_stats(
         print_json([{"group": group, **asdict(lag)} for group, lag in late])
         return
     print_table(
-        ["group", "topic", "broker", "queue", "behind", "last consumed (UTC)"],
+        ["group", "topic", "broker", "queue", "lag", "last consumed (UTC)"],
         [[group, lag.topic, lag.broker, lag.queue, lag.behind, lag.last_time] for group, lag in late],
     )
-    echo(f"{sum(lag.behind for _, lag in late)} messages behind in all")
+    echo(f"total lag: {plural(sum(lag.behind for _, lag in late), 'message')}")

@@ -1,4 +1,4 @@
-"""`trimq admin diverged`: list and resend the messages that a replica saved because its group had lost them."""
+"""`trimq admin diverged`: list and resend the messages that a replica saved after its replica group lost them."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from trimq.admin.plural import plural
 from trimq.admin.times import utc
 from trimq.cli.output import echo, fail, json_option, namesrv_option, print_json, print_table, run_async
 from trimq.errors import RecordError
@@ -32,21 +33,24 @@ file_argument: Callable[[Any], Any] = click.argument(
 
 @click.group("diverged")
 def diverged() -> None:
-    """Messages that a replica saved because its group lost them: list, resend."""
+    """List and resend messages that a replica saved after its replica group lost them."""
 
 
 def _read(file: Path) -> list[Record]:
     try:
         return unpack_records(file.read_bytes())
     except (OSError, RecordError) as error:
-        fail(f"{file} is not a readable file of diverged messages: {error}")
+        fail(f"cannot read diverged messages from {file}: {error}")
 
 
 @diverged.command("list")
 @file_argument
 @json_option
 def list_messages(file: Path, as_json: bool) -> None:
-    """The messages in FILE, from the folder diverged/ of a broker's store."""
+    """List the messages in FILE.
+
+    FILE is in the diverged/ directory of a broker's store.
+    """
     from trimq.backup.restore import body_of, unique_id
 
     records = _read(file)
@@ -81,15 +85,18 @@ def list_messages(file: Path, as_json: bool) -> None:
 @diverged.command("resend")
 @file_argument
 @namesrv_option
-@click.option("-g", "--group", required=True, help="The replica group whose store FILE is from.")
+@click.option("-g", "--group", required=True, help="Replica group whose store contains FILE.")
 @json_option
 def resend(file: Path, namesrv: str, group: str, as_json: bool) -> None:
-    """Send the messages in FILE to their queues again, with their ids. Each run stores them once more."""
+    """Resend the messages in FILE to their queues.
+
+    Messages keep their ids. They are not deduplicated, so each run stores them again.
+    """
     run_async(partial(_resend, _read(file), namesrv, group, as_json))
 
 
 def _target(record: Record, group: str) -> tuple[Queue, bool] | None:
-    """Its queue, and whether it is still delayed. None for the broker's own records, which no client may send."""
+    """Return a record's queue and whether it is still delayed, or None for a record that clients cannot send."""
     from trimq import Queue
     from trimq.admin.waiting import destination
 
@@ -112,6 +119,6 @@ async def _resend(records: Sequence[Record], namesrv: str, group: str, as_json: 
     if as_json:
         print_json({"resent": resent, "skipped": skipped})
     else:
-        echo(f"{resent:,} messages resent")
+        echo(f"{plural(resent, 'message')} resent")
     if skipped:
-        fail(f"{skipped:,} records of retries, transactions or other system topics were not resent: see diverged list")
+        fail(f"skipped {plural(skipped, 'record')} of retries, transactions or other system topics: see diverged list")

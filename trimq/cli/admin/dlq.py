@@ -1,4 +1,4 @@
-"""`trimq admin dlq`: list, show, edit and send again the dead letters of a consumer group."""
+"""`trimq admin dlq`: list, show, edit and redrive a consumer group's dead letters."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from typing import Any
 import click
 
 from trimq.admin.api import Admin
-from trimq.admin.dead_letters import Buried, Edit
+from trimq.admin.dead_letters import DeadLetterMessage, Edit
+from trimq.admin.plural import plural
 from trimq.cli.admin.common import (
     with_admin,
 )
@@ -33,7 +34,7 @@ from trimq.typed_text import decode
 
 __all__ = ["dlq", "letter_fields"]
 
-group_option: Callable[[Any], Any] = click.option("-g", "--group", required=True, help="The consumer group.")
+group_option: Callable[[Any], Any] = click.option("-g", "--group", required=True, help="Consumer group.")
 CAUSE_WIDTH = 60
 TO = click.Choice(["group", "topic"])
 
@@ -46,13 +47,15 @@ def dlq() -> None:
 @dlq.command("list")
 @namesrv_option
 @group_option
-@click.option("--open", "only_open", is_flag=True, help="Leave out what was redriven.")
-@click.option("-c", "--count", type=click.IntRange(1), default=100, show_default=True, help="At most so many.")
+@click.option("--open", "only_open", is_flag=True, help="Omit dead letters that were redriven.")
+@click.option(
+    "-c", "--count", type=click.IntRange(1), default=100, show_default=True, help="Maximum number of dead letters."
+)
 @json_option
 @with_admin
 async def list_letters(admin: Admin, group: str, only_open: bool, count: int, as_json: bool) -> None:
-    """Dead letters, oldest first."""
-    found: list[Buried] = []
+    """List a consumer group's dead letters, oldest first."""
+    found: list[DeadLetterMessage] = []
     async with admin.dead_letters(group) as letters:
         async for letter in letters.read(again=not only_open):
             if len(found) == count:
@@ -64,11 +67,12 @@ async def list_letters(admin: Admin, group: str, only_open: bool, count: int, as
         print_json([letter_fields(letter) for letter in found])
         return
     print_table(
-        ["broker", "offset", "buried (UTC)", "topic", "id", "tag", "keys", "attempts", "bytes", "redriven", "reason"],
+        ["broker", "offset", "failed (UTC)", "topic", "id", "tag", "keys", "attempts", "bytes", "redriven", "reason"],
         [
             [
-                each.queue.group, each.offset, f"{each.buried_at:%Y-%m-%d %H:%M:%S}", each.topic, each.id, each.tag,
-                " ".join(each.keys), each.attempts, len(each.body), "yes" if each.redriven else "", _cause(each),
+                each.queue.group, each.offset, f"{each.dead_lettered_at:%Y-%m-%d %H:%M:%S}", each.topic, each.id,
+                each.tag, " ".join(each.keys), each.attempts, len(each.body), "yes" if each.redriven else "",
+                _cause(each),
             ]
             for each in found
         ],
@@ -82,7 +86,7 @@ async def list_letters(admin: Admin, group: str, only_open: bool, count: int, as
 @json_option
 @with_admin
 async def show_letter(admin: Admin, group: str, wanted: str, as_json: bool) -> None:
-    """One dead letter with everything it carries."""
+    """Show a dead letter with its properties and body."""
     async with admin.dead_letters(group) as letters:
         (letter,) = await letters.find_all([wanted])
     if as_json:
@@ -96,7 +100,7 @@ async def show_letter(admin: Admin, group: str, wanted: str, as_json: bool) -> N
         )
         return
     for name, value in letter_fields(letter).items():
-        echo(f"{name}: {value}")
+        echo(f"{'dead_lettered' if name == 'buried' else name}: {value}")
     for name, value in sorted(letter.properties.items()):
         echo(f"  {name} = {value}")
     echo(_text(letter.body))
@@ -105,17 +109,26 @@ async def show_letter(admin: Admin, group: str, wanted: str, as_json: bool) -> N
 @dlq.command("redrive")
 @namesrv_option
 @group_option
-@click.option("--all", "everything", is_flag=True, help="All that were not redriven before.")
-@click.option("-i", "--id", "ids", multiple=True, help="These only; may be given several times.")
-@click.option("--to", type=TO, default="group", show_default=True, help="This consumer group only, or its topic.")
+@click.option("--all", "everything", is_flag=True, help="Redrive all dead letters that were not redriven before.")
+@click.option("-i", "--id", "ids", multiple=True, help="Redrive the dead letter with this id. Repeatable.")
+@click.option(
+    "--to",
+    type=TO,
+    default="group",
+    show_default=True,
+    help="Send to this consumer group only, or to the original topic.",
+)
 @json_option
 @with_admin
 async def redrive_letters(
     admin: Admin, group: str, everything: bool, ids: tuple[str, ...], to: str, as_json: bool
 ) -> None:
-    """Send dead letters again, one result each. Exit status 1 when one of them failed."""
+    """Redrive dead letters.
+
+    Prints one result per dead letter. Exits with status 1 if any could not be sent.
+    """
     if everything == bool(ids):
-        raise click.UsageError("say --all, or which by -i ID")
+        raise click.UsageError("specify either --all or -i ID")
     await _redrive(admin, group, ids, to, None, as_json)
 
 
@@ -124,10 +137,18 @@ async def redrive_letters(
 @group_option
 @click.option("-i", "--id", "wanted", required=True, help="Unique id of the message.")
 @click.option("--body", help="New body: text, or @FILE, or - for standard input.")
-@click.option("--tag", help="New tag; empty takes it away.")
-@click.option("--key", "keys", multiple=True, help="New keys, all of them.")
-@click.option("--set", "changes", multiple=True, metavar="NAME=VALUE", help="A property; an empty value takes it away.")
-@click.option("--to", type=TO, default="group", show_default=True, help="This consumer group only, or its topic.")
+@click.option("--tag", help="New tag. An empty value removes it.")
+@click.option("--key", "keys", multiple=True, help="Replace all keys. Repeatable.")
+@click.option(
+    "--set", "changes", multiple=True, metavar="NAME=VALUE", help="Set a property. An empty value removes it."
+)
+@click.option(
+    "--to",
+    type=TO,
+    default="group",
+    show_default=True,
+    help="Send to this consumer group only, or to the original topic.",
+)
 @json_option
 @with_admin
 async def edit_letter(
@@ -141,13 +162,16 @@ async def edit_letter(
     to: str,
     as_json: bool,
 ) -> None:
-    """Send a changed copy of one dead letter; with a changed body it is a new message (ORIGIN_MESSAGE_ID: the old)."""
+    """Redrive an edited copy of a dead letter.
+
+    If the body changes, the copy gets a new id, and the property ORIGIN_MESSAGE_ID holds the old one.
+    """
     if body is None and tag is None and not keys and not changes:
-        raise click.UsageError("nothing is changed: use redrive, or say what (--body, --tag, --key, --set)")
+        raise click.UsageError("nothing to change: pass --body, --tag, --key or --set, or use redrive")
     content = None if body is None else _content(body)
     pairs = read_properties(changes, "--set")
 
-    def edit(letter: Buried) -> Buried:
+    def edit(letter: DeadLetterMessage) -> DeadLetterMessage:
         properties = {**letter.properties, **pairs}
         return replace(
             letter,
@@ -164,7 +188,7 @@ async def _redrive(
     admin: Admin, group: str, ids: Sequence[str], to: Any, edit: Edit | None, as_json: bool
 ) -> None:  # Any: one of TO
     results: list[dict[str, object]] = []
-    # Where each result is printed as it comes, a bar would only be in the way.
+    # A progress bar would interfere with results that are printed to the terminal as they arrive.
     silent = as_json or not sys.stdout.isatty()
     with progress("redriving", len(ids) or None, shown=silent) as moved:
         async with admin.dead_letters(group) as letters:
@@ -186,27 +210,27 @@ async def _redrive(
     if as_json:
         print_json(results)
     elif not results:
-        echo(f"{group} has no dead letter that was not redriven")
+        echo(f"{group} has no dead letters to redrive")
     failed = sum(not result["ok"] for result in results)
     if failed:
-        fail(f"{failed} of {len(results)} dead letters were not sent")
+        fail(f"failed to redrive {failed} of {plural(len(results), 'dead letter')}")
 
 
 async def _require_group(admin: Admin, group: str) -> None:
-    """A misspelt name must not read as a group without dead letters. Raises `NoRoute`."""
+    """Raise `NoRoute` for an unknown group, so that a typo is not mistaken for a group without dead letters."""
     if group != QUARANTINE_GROUP:
-        with suppress(BadRequest):  # the replica groups know it, and differ
+        with suppress(BadRequest):  # the group exists, but its policy differs between replica groups
             await admin.retry_policy(group)
 
 
-def _cause(letter: Buried) -> str:
-    """Shortened for a table."""
+def _cause(letter: DeadLetterMessage) -> str:
+    """Return a dead letter's cause, shortened for a table."""
     text = ": ".join(filter(None, (letter.error_type, letter.reason)))
     return text if len(text) <= CAUSE_WIDTH else f"{text[: CAUSE_WIDTH - 3]}..."
 
 
 def _content(text: str) -> bytes:
-    """The new body. A text file is taken as UTF-8 without a mark, however its editor saved it; others as they are."""
+    """Read the value of `--body`. Text files are converted to UTF-8 without a BOM, and other files are unchanged."""
     if text != "-" and not text.startswith("@"):
         return text.encode("utf-8", "surrogateescape")
     try:
@@ -219,7 +243,7 @@ def _content(text: str) -> bytes:
         return data
 
 
-def letter_fields(letter: Buried) -> dict[str, object]:
+def letter_fields(letter: DeadLetterMessage) -> dict[str, object]:
     return {
         "id": letter.id,
         "topic": letter.topic,
@@ -230,7 +254,7 @@ def letter_fields(letter: Buried) -> dict[str, object]:
         "attempts": letter.attempts,
         "bytes": len(letter.body),
         "born": letter.born_at.isoformat(),
-        "buried": letter.buried_at.isoformat(),
+        "buried": letter.dead_lettered_at.isoformat(),
         "redriven": letter.redriven,
         "reason": letter.reason,
         "error_type": letter.error_type,

@@ -1,14 +1,14 @@
-"""`trimq admin group`: create and list replica groups, change their members, leader and replication strategy.
+"""`trimq admin group`: create and list replica groups, and change their members, leader and replication strategy.
 
-Each command finds the group's replicas through the name servers and asks whichever of them answers.
+Each command finds the group's replicas through the name servers and uses the first one that responds.
 
-- `create`: running broker processes take a new group.
-- `transfer`: hand leadership to another replica.
-- `add-replica`, `promote-learner`, `remove-replica`: change the members. A replica is replaced in this order: add the
-  new one (it copies the log as a learner), promote it, remove the old one. Only a replica whose disk was replaced under
-  its old name has to be removed first.
-- `set-strategy`, `promote`: move a live group to another replication strategy; make a slave the master.
-- `trust-log`: the operator's word for a suspect log that no other replica can judge.
+- `create`: add a new replica group to running broker processes.
+- `transfer`: transfer leadership to another replica.
+- `add-replica`, `promote-learner`, `remove-replica`: change the membership. To replace a replica, add the new one (it
+  copies the log as a learner), promote it, then remove the old one. Only a replica that keeps its name after a disk
+  replacement must be removed first.
+- `set-strategy`, `promote`: switch a running group to another replication strategy, or promote a slave to master.
+- `trust-log`: accept a suspect log that no other replica can verify.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ __all__ = [
 
 
 group_option: Callable[[Any], Any] = click.option(
-    "-g", "--group", required=True, metavar="NAME", help="The replica group (brokerName)."
+    "-g", "--group", required=True, metavar="NAME", help="Replica group (brokerName)."
 )
 
 
 def require_observed(views: Iterable[GroupReport]) -> None:
-    """End the command with status 1 if the state of any replica is unknown."""
+    """Exit with status 1 if the state of any replica is unknown."""
     reasons: dict[str, list[str]] = {}
     for view in views:
         for address, error in view.errors.items():
@@ -64,26 +64,27 @@ def require_observed(views: Iterable[GroupReport]) -> None:
                 reasons.setdefault(view.refusals.get(address, "no response"), []).append(f"{view.name} at {address}")
         for node, replica in (view.replicas or {}).items():
             if not replica.addr:
-                reasons.setdefault("its address is not known", []).append(f"{node} of {view.name}")
+                reasons.setdefault("its address is unknown", []).append(f"{node} of {view.name}")
     if reasons:
         fail("; ".join(f"the state of {', '.join(places)} is unknown: {why}" for why, places in reasons.items()))
 
 
 @click.command("create")
 @namesrv_option
-@click.option("-g", "--group", required=True, metavar="NAME", help="The new group (brokerName).")
+@click.option("-g", "--group", required=True, metavar="NAME", help="Name of the new replica group (brokerName).")
 @click.option(
     "--on", "hosts", required=True, multiple=True, metavar="HOST:PORT",
-    help="Client address of any replica of a broker process that shall take part; give it once for each.",
+    help="Client address of any replica in a broker process that should host the group. Repeat for each process.",
 )  # fmt: skip
 @click.option("--preferred", default="", metavar="NODE", help="Node id of the preferred leader.")
 @json_option
 @with_admin
 async def create(admin: Admin, group: str, hosts: tuple[str, ...], preferred: str, as_json: bool) -> None:
-    """Let running brokers take a new group.
+    """Create a replica group in running broker processes.
 
-    Each process opens an empty replica that shares its peer listener, remembers it for its next start, and the group
-    forms when all have opened theirs. Processes on other machines take this only from where their adminAllowFrom says.
+    Each process opens an empty replica that shares its peer listener and persists across restarts. The group forms once
+    all replicas are open. Processes on other machines accept this command only from the addresses in their
+    adminAllowFrom.
     """
     made = await admin.create_replica_group(group, name_servers(";".join(hosts)), preferred=preferred)
     if as_json:
@@ -95,21 +96,26 @@ async def create(admin: Admin, group: str, hosts: tuple[str, ...], preferred: st
 @click.command("transfer")
 @namesrv_option
 @group_option
-@click.option("-t", "--to", "node", default="", metavar="NODE", help="Node id. Default: whoever is best placed.")
+@click.option(
+    "-t", "--to", "node", default="", metavar="NODE", help="Node id of the new leader.  [default: the best candidate]"
+)
 @json_option
 @with_admin
 async def transfer(admin: Admin, group: str, node: str, as_json: bool) -> None:
-    """Hand leadership of a group to another replica. Takes some ten milliseconds; nothing is lost."""
+    """Transfer a replica group's leadership to another replica.
+
+    The transfer takes tens of milliseconds and loses no messages.
+    """
     await admin.transfer_leader(group, node)
     if as_json:
         print_json({"group": group, "to": node or None})
     else:
-        echo(f"{group}: leadership handed over" + (f" to {node}" if node else ""))
+        echo(f"{group}: leadership transferred" + (f" to {node}" if node else ""))
 
 
 @dataclass(frozen=True, slots=True)
 class ReplicaRow:
-    """One replica."""
+    """The table row of one replica."""
 
     group: str
     strategy: str
@@ -120,21 +126,24 @@ class ReplicaRow:
     term: int
     last: int
     behind_bytes: int | None
-    """Against the leader's log; None while that is not known."""
+    """The lag behind the leader's log, or None if it is unknown."""
     address: str
     peer: str
     uuid: str
     detail: str = ""
-    """What is wrong with it, and what to do."""
+    """The replica's problem and its remedy, if any."""
 
 
 @click.command("list")
 @namesrv_option
-@click.option("-g", "--group", help="Only this one.")
+@click.option("-g", "--group", help="Show only this replica group.")
 @json_option
 @with_admin
 async def list_groups(admin: Admin, group: str | None, as_json: bool) -> None:
-    """Replica groups, their replicas, who leads and who lags. Exit status 1 if a replica's state is unknown."""
+    """List replica groups with each replica's role and lag.
+
+    Exits with status 1 if a replica's state is unknown.
+    """
     views = await admin.replica_groups(group)
     rows = [row for view in views for row in replica_rows(view)]
     if as_json:
@@ -143,7 +152,7 @@ async def list_groups(admin: Admin, group: str | None, as_json: bool) -> None:
         _print_rows(rows)
     require_observed(views)
     if foreign := [view.name for view in views if view.foreign]:
-        fail(f"the state of {', '.join(foreign)} is unknown: Apache's brokers do not report it, use clusterList")
+        fail(f"the state of {', '.join(foreign)} is unknown: Apache RocketMQ brokers do not report it, use clusterList")
 
 
 def _print_rows(rows: list[ReplicaRow]) -> None:
@@ -151,7 +160,7 @@ def _print_rows(rows: list[ReplicaRow]) -> None:
         return [None] * 3 if row.role == "unknown" else [row.term, row.last, row.behind_bytes]
 
     print_table(
-        ["group", "strategy", "node", "kind", "role", "term", "last", "behind", "address"],
+        ["group", "strategy", "node", "kind", "role", "term", "last", "lag", "address"],
         [[r.group, r.strategy, r.node, r.kind, r.role, *progress_of(r), r.address] for r in rows],
     )
     for r in rows:
@@ -192,9 +201,11 @@ def _role(each: ReplicaStatus) -> str:
 
 wait_option = click.option(
     "--wait", "wait_s", type=click.FloatRange(min=0), default=30.0, show_default=True, metavar="SECONDS",
-    help="How long to try while only time is missing: an election, a learner that still catches up.",
+    help="How long to wait for an election, or for a learner to catch up.",
 )  # fmt: skip
-node_option = click.option("-r", "--replica", "node", required=True, metavar="NODE", help="Its node id, as `n1`.")
+node_option = click.option(
+    "-r", "--replica", "node", required=True, metavar="NODE", help="Node id of the replica, such as n1."
+)
 
 
 @click.command("add-replica")
@@ -202,7 +213,10 @@ node_option = click.option("-r", "--replica", "node", required=True, metavar="NO
 @group_option
 @click.option("-a", "--address", required=True, metavar="HOST:PORT", help="Client address of the new replica.")
 @click.option(
-    "--rank", type=int, default=-1, help="Place among the preferred leaders, 0 first. Default: by its own file."
+    "--rank",
+    type=int,
+    default=-1,
+    help="Rank among the preferred leaders, 0 first.  [default: from the replica's configuration]",
 )
 @wait_option
 @json_option
@@ -210,8 +224,8 @@ node_option = click.option("-r", "--replica", "node", required=True, metavar="NO
 async def add_replica(admin: Admin, group: str, address: str, rank: int, wait_s: float, as_json: bool) -> None:
     """Add a replica as a learner.
 
-    Start its broker first, with the group's brokerName, an empty store and dLegerPeers that name itself and the present
-    members: it then waits to be added. It copies the log; make it a voter with promote-learner.
+    First start its broker with the group's brokerName, an empty store, and dLegerPeers listing itself and the current
+    members. It waits to be added, then copies the log. Use promote-learner to make it a voter.
     """
     await _report_members(group, admin.add_replica(group, address, rank=rank, wait=wait_s), as_json)
 
@@ -224,7 +238,7 @@ async def add_replica(admin: Admin, group: str, address: str, rank: int, wait_s:
 @json_option
 @with_admin
 async def promote_learner(admin: Admin, group: str, node: str, wait_s: float, as_json: bool) -> None:
-    """Make a learner a voter, once it has caught up."""
+    """Promote a learner to a voter once it has caught up."""
     await _report_members(group, admin.promote_learner(group, node, wait=wait_s), as_json)
 
 
@@ -232,20 +246,21 @@ async def promote_learner(admin: Admin, group: str, node: str, wait_s: float, as
 @namesrv_option
 @group_option
 @node_option
-@click.option("--maintenance", is_flag=True, help="Two voters or fewer may be left, for the time of a maintenance.")
+@click.option("--maintenance", is_flag=True, help="Allow fewer than three voters to remain, for maintenance.")
 @wait_option
 @json_option
 @with_admin
 async def remove_replica(admin: Admin, group: str, node: str, maintenance: bool, wait_s: float, as_json: bool) -> None:
-    """Remove a voter or a learner. A leader that is removed hands over.
+    """Remove a voter or a learner.
 
-    Its broker may be stopped afterwards. To take the node back it needs an empty store: add-replica.
+    If it is the leader, it transfers leadership. Its broker can be stopped afterwards. To add the node again, give it
+    an empty store and use add-replica.
     """
     await _report_members(group, admin.remove_replica(group, node, maintenance=maintenance, wait=wait_s), as_json)
 
 
 async def _report_members(group: str, change: Awaitable[Membership], as_json: bool) -> None:
-    with progress("waiting for the group"):
+    with progress("waiting for the replica group"):
         members = await change
     if as_json:
         print_json({"group": group, **asdict(members)})
@@ -258,11 +273,16 @@ async def _report_members(group: str, change: Awaitable[Membership], as_json: bo
 @namesrv_option
 @group_option
 @click.option("-s", "--strategy", required=True, type=click.Choice(["raft", "sync", "async"]))
-@click.option("--required", type=click.IntRange(min=0), default=0, help="sync: replicas that must hold an entry.")
+@click.option(
+    "--required",
+    type=click.IntRange(min=0),
+    default=0,
+    help="For sync, the number of replicas that must store each entry.",
+)
 @json_option
 @with_admin
 async def set_strategy(admin: Admin, group: str, strategy: str, required: int, as_json: bool) -> None:
-    """Move a live group to another replication strategy."""
+    """Switch a running replica group to another replication strategy."""
     await admin.set_strategy(group, strategy, required=required)
     if as_json:
         print_json({"group": group, "strategy": strategy})
@@ -273,58 +293,68 @@ async def set_strategy(admin: Admin, group: str, strategy: str, required: int, a
 @click.command("promote")
 @namesrv_option
 @group_option
-@click.option("-r", "--replica", "node", required=True, metavar="NODE", help="The slave that becomes the master.")
-@click.option("--force", is_flag=True, help="Also without proof that it holds every acknowledged message.")
+@click.option("-r", "--replica", "node", required=True, metavar="NODE", help="Slave to promote.")
+@click.option("--force", is_flag=True, help="Promote it even if it may be missing acknowledged messages.")
 @json_option
 @with_admin
 async def promote(admin: Admin, group: str, node: str, force: bool, as_json: bool) -> None:
-    """Make a slave of a master-slave group its master."""
+    """Promote a slave of a master-slave replica group to master."""
     may_lose = await admin.promote_master(group, node, force=force)
     if as_json:
         print_json({"group": group, "master": node, "may_lose": may_lose})
     else:
-        echo(f"{group}: {node} is master", *([f"what may be lost: {may_lose}"] if may_lose else []))
+        echo(f"{group}: {node} is now the master", *([f"possible data loss: {may_lose}"] if may_lose else []))
 
 
 @click.command("trust-log")
 @namesrv_option
 @group_option
-@click.option("-r", "--replica", "node", required=True, metavar="NODE", help="The replica, as `n1`.")
-@click.option("-a", "--address", default="", metavar="HOST:PORT", help="Its client address, if no name server has it.")
-@click.option("--accept-loss", is_flag=True, help="What may be lost by it is given up.")
+@click.option("-r", "--replica", "node", required=True, metavar="NODE", help="Node id of the replica, such as n1.")
+@click.option(
+    "-a",
+    "--address",
+    default="",
+    metavar="HOST:PORT",
+    help="Client address of the replica, if it is not registered with a name server.",
+)
+@click.option("--accept-loss", is_flag=True, help="Accept the possible loss of data.")
 @json_option
 @with_admin
 async def trust_log(admin: Admin, group: str, node: str, address: str, accept_loss: bool, as_json: bool) -> None:
-    """Let a suspect replica vote and lead with the log that it has.
+    """Allow a suspect replica to vote and lead with its current log.
 
-    Only for a group that elects no leader because too many replicas are suspect or lost for good. A replica that comes
-    back afterwards with what was given up takes no part: the same command makes it take its group's log. Without
-    --accept-loss nothing is done: the refusal says what may be lost.
+    Use this only if a replica group cannot elect a leader because too many replicas are suspect or permanently lost. A
+    replica that later returns with the discarded entries does not participate until you run this command for it too,
+    which makes it adopt the group's log. Without --accept-loss, nothing is changed and the error describes what may be
+    lost.
     """
     may_lose = await admin.trust_log(group, node, address=address, accept_loss=accept_loss)
     if as_json:
         print_json({"group": group, "trusted": node, "may_lose": may_lose})
     else:
-        echo(f"{group}: the loss is accepted, {node} takes part again", f"what may be lost: {may_lose}")
+        echo(f"{group}: data loss accepted, {node} has rejoined", f"possible data loss: {may_lose}")
 
 
 command = LazyGroup(
     name="group",
-    help="Replica groups (a brokerName each): who belongs to them, who leads. Run changes on a machine of the group.",
+    help="Manage replica groups (one per brokerName), their members and leaders. Run changes on one of the group's "
+    "machines.",
     entries={
-        "list": CommandEntry("trimq.cli.admin.group:list_groups", "Groups, their replicas, who leads, who lags."),
-        "create": CommandEntry("trimq.cli.admin.group:create", "Let running brokers take a new group."),
-        "remove": CommandEntry("trimq.cli.admin.spread:remove", "Close a drained group; its processes go on."),
-        "drain": CommandEntry("trimq.cli.admin.spread:drain", "Empty a group, so that it can be stopped for good."),
-        "sync": CommandEntry(
-            "trimq.cli.admin.catalog:sync", "Copy accounts and consumer groups that some groups lack."
+        "list": CommandEntry(
+            "trimq.cli.admin.group:list_groups", "List replica groups with each replica's role and lag."
         ),
-        "add-replica": CommandEntry("trimq.cli.admin.group:add_replica", "Add a replica, as a learner."),
-        "promote-learner": CommandEntry("trimq.cli.admin.group:promote_learner", "Make a learner a voter."),
+        "create": CommandEntry("trimq.cli.admin.group:create", "Create a replica group in running brokers."),
+        "remove": CommandEntry("trimq.cli.admin.spread:remove", "Remove a drained replica group."),
+        "drain": CommandEntry("trimq.cli.admin.spread:drain", "Drain a replica group so that it can be removed."),
+        "sync": CommandEntry("trimq.cli.admin.catalog:sync", "Copy missing accounts and settings between groups."),
+        "add-replica": CommandEntry("trimq.cli.admin.group:add_replica", "Add a replica as a learner."),
+        "promote-learner": CommandEntry("trimq.cli.admin.group:promote_learner", "Promote a learner to a voter."),
         "remove-replica": CommandEntry("trimq.cli.admin.group:remove_replica", "Remove a voter or a learner."),
-        "transfer": CommandEntry("trimq.cli.admin.group:transfer", "Hand leadership to another replica."),
-        "set-strategy": CommandEntry("trimq.cli.admin.group:set_strategy", "Move a group to raft, sync or async."),
-        "trust-log": CommandEntry("trimq.cli.admin.group:trust_log", "Take a suspect replica's log as it is."),
-        "promote": CommandEntry("trimq.cli.admin.group:promote", "Make a slave the master."),
+        "transfer": CommandEntry("trimq.cli.admin.group:transfer", "Transfer leadership to another replica."),
+        "set-strategy": CommandEntry(
+            "trimq.cli.admin.group:set_strategy", "Switch replication to raft, sync or async."
+        ),
+        "trust-log": CommandEntry("trimq.cli.admin.group:trust_log", "Accept a suspect replica's log as it is."),
+        "promote": CommandEntry("trimq.cli.admin.group:promote", "Promote a slave to master."),
     },
 )

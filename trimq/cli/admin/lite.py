@@ -1,4 +1,4 @@
-"""mqadmin's commands for lite topics: the commands over `trimq.admin.lite`."""
+"""mqadmin's commands for lite topics, built on `trimq.admin.lite`."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ __all__ = ["broker_info", "client_info", "dispatch", "group_info", "parent_info"
 T = TypeVar("T")
 Show = Callable[[Mapping[str, T]], None]
 
-parent_option = click.option("-p", "--parentTopic", "topic", required=True, metavar="TOPIC", help="The parent topic.")
-group_option = click.option("-g", "--group", required=True, metavar="GROUP", help="The consumer group.")
+parent_option = click.option("-p", "--parentTopic", "topic", required=True, metavar="TOPIC", help="Parent topic.")
+group_option = click.option("-g", "--group", required=True, metavar="GROUP", help="Consumer group.")
 
 
 def _query(namesrv: str, call: Callable[[Session], Awaitable[T]], show: Callable[[T], None], as_json: bool) -> None:
@@ -36,7 +36,7 @@ def _query(namesrv: str, call: Callable[[Session], Awaitable[T]], show: Callable
 
 
 def _table(columns: Mapping[str, Callable[[T], object]]) -> Show[T]:
-    """Prints one row for each replica group."""
+    """Return a function that prints one row per replica group."""
     return lambda found: print_table(
         ["broker", *columns], [[name, *(cell(each) for cell in columns.values())] for name, each in found.items()]
     )
@@ -65,7 +65,7 @@ def broker_info(namesrv: str, cluster: str | None, broker: str | None, as_json: 
 @parent_option
 @json_option
 def parent_info(namesrv: str, topic: str, as_json: bool) -> None:
-    """Show a parent topic's number of lite topics, their expiration and the consumer groups."""
+    """Show a parent topic's lite topic count, expiration and consumer groups."""
     show: Show[ParentTopicInfo] = _table(
         {
             "lite topics": lambda each: each.liteTopicCount,
@@ -79,10 +79,10 @@ def parent_info(namesrv: str, topic: str, as_json: bool) -> None:
 @click.command("getLiteTopicInfo")
 @namesrv_option
 @parent_option
-@click.option("-l", "--liteTopic", "name", required=True, metavar="NAME", help="The lite topic.")
+@click.option("-l", "--liteTopic", "name", required=True, metavar="NAME", help="Lite topic.")
 @json_option
 def topic_info(namesrv: str, topic: str, name: str, as_json: bool) -> None:
-    """Show a lite topic's messages, their offsets in the parent's queue, and its subscribers."""
+    """Show a lite topic's message count, offsets in the parent's queue, and subscribers."""
     show: Show[LiteTopicInfo] = _table(
         {
             "messages": lambda each: each.messageCount,
@@ -98,10 +98,12 @@ def topic_info(namesrv: str, topic: str, name: str, as_json: bool) -> None:
 @namesrv_option
 @parent_option
 @group_option
-@click.option("-c", "--clientId", "client_id", required=True, metavar="ID", help="As getLiteTopicInfo shows it.")
+@click.option(
+    "-c", "--clientId", "client_id", required=True, metavar="ID", help="Client id, as shown by getLiteTopicInfo."
+)
 @json_option
 def client_info(namesrv: str, topic: str, group: str, client_id: str, as_json: bool) -> None:
-    """List the lite topics to which a client subscribes, up to 10,000."""
+    """List up to 10,000 lite topics that a client subscribes to."""
 
     async def known(session: Session) -> dict[str, LiteClientInfo]:
         found = await lite.client_info(session, topic, group, client_id)
@@ -126,7 +128,7 @@ def client_info(namesrv: str, topic: str, group: str, client_id: str, as_json: b
 @click.option("-k", "--topK", "top", type=click.IntRange(1, 100), default=20, help="Lite topics to list per broker.")
 @json_option
 def group_info(namesrv: str, topic: str, group: str, name: str, top: int, as_json: bool) -> None:
-    """Show a consumer group's lag, and the lite topics with the most."""
+    """Show a consumer group's lag and its most lagging lite topics."""
     show: Show[LiteGroupInfo] = _table(
         {
             "lag": lambda each: each.totalLagCount,
@@ -142,6 +144,9 @@ def group_info(namesrv: str, topic: str, group: str, name: str, top: int, as_jso
 @group_option
 @json_option
 def dispatch(namesrv: str, topic: str, group: str, as_json: bool) -> None:
-    """Check all of a consumer group's lite topics for messages now. Delivery does not depend on it."""
+    """Check all of a consumer group's lite topics for messages now.
+
+    Normal delivery does not require this.
+    """
     show: Show[int] = _table({"lite topics with a message ready": str})
     _query(namesrv, lambda session: lite.dispatch(session, topic, group), show, as_json)

@@ -1,7 +1,7 @@
-"""`trimq admin` commands for messages: send and find them, show who consumed one, have one consumed again.
+"""`trimq admin` commands for messages: send, find, track and redeliver them.
 
-`queryMsgBy...` and `sendMessage` are mqadmin's names for what `message` and `trimq send` do. `timer` has the messages
-that wait for their time, `schedule` those that repeat.
+`queryMsgBy...` and `sendMessage` are mqadmin's equivalents of `message` and `trimq send`. `timer` manages delayed
+messages, and `schedule` cron schedules.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import trimq
 from trimq.admin.api import Admin
 from trimq.admin.history import Schedule
 from trimq.admin.messages import UNTRACKABLE, Track, known_queue
+from trimq.admin.plural import plural
 from trimq.admin.times import utc
 from trimq.cli.admin.browse import fields, stamp
 from trimq.cli.admin.common import (
@@ -49,12 +50,12 @@ __all__ = [
 
 
 _id = click.option("-i", "--id", "id", required=True, help="Unique id or offset id.")
-_topic = click.option("-t", "--topic", default="", help="Needed to look a unique id up.")
+_topic = click.option("-t", "--topic", default="", help="Topic. Required for a unique id.")
 
 
 @click.group("message")
 def message() -> None:
-    """Find messages, see who has consumed one, have one consumed again."""
+    """Find, track and redeliver messages."""
 
 
 @message.command("show")
@@ -64,7 +65,10 @@ def message() -> None:
 @json_option
 @with_admin
 async def show(admin: Admin, id: str, topic: str, as_json: bool) -> None:
-    """One message, also when the broker whose address is in its id is gone."""
+    """Show a message by its id.
+
+    An offset id works even if the broker whose address it contains no longer exists.
+    """
     found = await _one(admin, id, topic)
     if as_json:
         print_json(fields(found))
@@ -74,7 +78,7 @@ async def show(admin: Admin, id: str, topic: str, as_json: bool) -> None:
 
 @message.command("find")
 @click.option("-t", "--topic", required=True)
-@click.option("-k", "--key", required=True, help="Business key, or unique id.")
+@click.option("-k", "--key", required=True, help="Business key or unique id.")
 @click.option("--since", metavar="TIME")
 @click.option("--until", metavar="TIME")
 @click.option("--limit", type=click.IntRange(1, 64), default=32, show_default=True)
@@ -84,7 +88,7 @@ async def show(admin: Admin, id: str, topic: str, as_json: bool) -> None:
 async def find(
     admin: Admin, topic: str, key: str, since: str | None, until: str | None, limit: int, as_json: bool
 ) -> None:
-    """Messages with a business key, newest first."""
+    """Find messages by business key, newest first."""
     begin, end = _time(since, "--since"), _time(until, "--until")
     await _find(admin, topic, key, begin, end, limit, as_json)
 
@@ -109,7 +113,10 @@ async def _find(
 @json_option
 @with_admin
 async def track(admin: Admin, id: str, topic: str, as_json: bool) -> None:
-    """Who has consumed a message. Exit status 1 if that is unknown for a consumer group."""
+    """Show which consumer groups have consumed a message.
+
+    Exits with status 1 if this is unknown for any group.
+    """
     tracks = await admin.track(await _one(admin, id, topic))
     if as_json:
         print_json(_plain(tracks))
@@ -119,13 +126,13 @@ async def track(admin: Admin, id: str, topic: str, as_json: bool) -> None:
 
 
 @message.command("trace")
-@click.option("-i", "--id", "id", required=True, help="Unique id, or a business key.")
+@click.option("-i", "--id", "id", required=True, help="Unique id or business key.")
 @click.option("-t", "--trace-topic", default=TRACE_TOPIC, show_default=True)
 @namesrv_option
 @json_option
 @with_admin
 async def trace(admin: Admin, id: str, trace_topic: str, as_json: bool) -> None:
-    """What the traces say of a message: who sent it, who got it, how long each took."""
+    """Show a message's trace: sends, deliveries and latencies."""
     found = await admin.trace(id, trace_topic)
     if as_json:
         print_json([asdict(each) for each in found])
@@ -143,12 +150,15 @@ async def trace(admin: Admin, id: str, trace_topic: str, as_json: bool) -> None:
 @_id
 @_topic
 @click.option("-g", "--group", required=True, help="Consumer group.")
-@click.option("-c", "--client", required=True, help="Client id of the member that shall process it.")
+@click.option("-c", "--client", required=True, help="Client id of the member that should process it.")
 @namesrv_option
 @json_option
 @with_admin
 async def consume(admin: Admin, id: str, topic: str, group: str, client: str, as_json: bool) -> None:
-    """Have one member of a consumer group process one message now, outside its queues and offsets."""
+    """Deliver a message directly to one consumer.
+
+    The member processes it immediately, regardless of its assigned queues and offsets.
+    """
     await _consume(admin, id, topic, group, client, as_json)
 
 
@@ -162,8 +172,8 @@ async def _consume(admin: Admin, id: str, topic: str, group: str, client: str, a
         fail(f"{client} did not process the message: {result.consumeResult}")
 
 
-_group = click.option("-g", "--group", help="With -d: this consumer group processes it once more.")
-_client = click.option("-d", "--client", help="With -g: client id of the member that does.")
+_group = click.option("-g", "--group", help="Redeliver the message to this consumer group. Requires -d.")
+_client = click.option("-d", "--client", help="Client id of the member to redeliver it to. Requires -g.")
 
 
 @click.command("queryMsgById")
@@ -175,7 +185,7 @@ _client = click.option("-d", "--client", help="With -g: client id of the member 
 @json_option
 @with_admin
 async def query_by_id(admin: Admin, id: str, topic: str, group: str | None, client: str | None, as_json: bool) -> None:
-    """One message with all it carries, and who has consumed it."""
+    """Show a message and which consumer groups have consumed it."""
     await _query(admin, id, topic, group, client, as_json)
 
 
@@ -190,13 +200,13 @@ async def query_by_id(admin: Admin, id: str, topic: str, group: str | None, clie
 async def query_by_unique_key(
     admin: Admin, id: str, topic: str, group: str | None, client: str | None, as_json: bool
 ) -> None:
-    """The same as queryMsgById, by the id that the producer gave it."""
+    """Like queryMsgById, but by the producer-assigned unique id."""
     await _query(admin, id, topic, group, client, as_json)
 
 
 async def _query(admin: Admin, id: str, topic: str, group: str | None, client: str | None, as_json: bool) -> None:
     if (group is None) != (client is None):
-        raise click.UsageError("to have it consumed again, say by whom: -g GROUP and -d CLIENT")
+        raise click.UsageError("-g GROUP and -d CLIENT must be used together")
     if group is not None and client is not None:
         await _consume(admin, id, topic, group, client, as_json)
         return
@@ -215,30 +225,36 @@ async def _query(admin: Admin, id: str, topic: str, group: str | None, client: s
 @namesrv_option
 @click.option("-t", "--topic", required=True)
 @click.option("-k", "--key", required=True, help="Business key.")
-@click.option("-b", "--begin", metavar="TIME", help="Stored at this time or later.")
-@click.option("-e", "--end", metavar="TIME", help="Stored until then.")
+@click.option("-b", "--begin", metavar="TIME", help="Only messages stored at or after this time.")
+@click.option("-e", "--end", metavar="TIME", help="Only messages stored up to this time.")
 @click.option(
-    "-m", "--max", "limit", type=click.IntRange(1, 64), default=64, show_default=True, help="At most so many."
+    "-m",
+    "--max",
+    "limit",
+    type=click.IntRange(1, 64),
+    default=64,
+    show_default=True,
+    help="Maximum number of messages.",
 )
 @json_option
 @with_admin
 async def query_by_key(
     admin: Admin, topic: str, key: str, begin: str | None, end: str | None, limit: int, as_json: bool
 ) -> None:
-    """Messages with a business key, newest first."""
+    """Find messages by business key, newest first."""
     await _find(admin, topic, key, _time(begin, "-b"), _time(end, "-e"), limit, as_json)
 
 
 @click.command("queryMsgByOffset")
 @namesrv_option
 @click.option("-t", "--topic", required=True)
-@click.option("-b", "--broker", required=True, help="Name of the broker.")
-@click.option("-i", "--queue", "number", required=True, type=click.IntRange(0), help="Number of the queue.")
+@click.option("-b", "--broker", required=True, help="Broker name.")
+@click.option("-i", "--queue", "number", required=True, type=click.IntRange(0), help="Queue id.")
 @click.option("-o", "--offset", required=True, type=click.IntRange(0))
 @json_option
 @with_admin
 async def query_by_offset(admin: Admin, topic: str, broker: str, number: int, offset: int, as_json: bool) -> None:
-    """The message at one place of a queue."""
+    """Show the message at an offset in a queue."""
     found = await admin.message_at(trimq.Queue(topic, broker, number), offset)
     if as_json:
         print_json(fields(found))
@@ -249,12 +265,12 @@ async def query_by_offset(admin: Admin, topic: str, broker: str, number: int, of
 @click.command("sendMessage")
 @namesrv_option
 @click.option("-t", "--topic", required=True)
-@click.option("-p", "--body", required=True, help="What it says, as UTF-8.")
-@click.option("-k", "--keys", default="", help="Business keys, with a space between them.")
-@click.option("-c", "--tags", help="Its tag.")
-@click.option("-b", "--broker", help="With -i: name of the broker that shall have it.")
-@click.option("-i", "--queue", "number", type=click.IntRange(0), help="With -b: number of the queue.")
-@click.option("-m", "--trace", type=bool, default=False, show_default=True, help="Write a trace of it, too?")
+@click.option("-p", "--body", required=True, help="Message body, sent as UTF-8.")
+@click.option("-k", "--keys", default="", help="Business keys, separated by spaces.")
+@click.option("-c", "--tags", help="Message tag.")
+@click.option("-b", "--broker", help="Broker name. Requires -i.")
+@click.option("-i", "--queue", "number", type=click.IntRange(0), help="Queue id. Requires -b.")
+@click.option("-m", "--trace", type=bool, default=False, show_default=True, help="Record a message trace.")
 @json_option
 def send_message(
     namesrv: str,
@@ -267,9 +283,9 @@ def send_message(
     trace: bool,
     as_json: bool,
 ) -> None:
-    """Send one message; `trimq send` sends many."""
+    """Send one message. To send many, use `trimq send`."""
     if (broker is None) != (number is None):
-        raise click.UsageError("one queue is named by both -b BROKER and -i NUMBER")
+        raise click.UsageError("-b BROKER and -i NUMBER must be used together")
 
     async def run() -> None:
         from trimq.cli.send import show_receipts
@@ -289,8 +305,8 @@ def send_message(
 async def _one(admin: Admin, id: str, topic: str) -> trimq.Received:
     found = await admin.message(id, topic)
     if found is None:
-        advice = "it may have expired" if topic else "a unique id needs its topic: -t"
-        raise NoRoute(f"no message with the id {id} is known", advice=advice)
+        advice = "it may have expired" if topic else "for a unique id, pass its topic with -t"
+        raise NoRoute(f"message {id} not found", advice=advice)
     return found
 
 
@@ -300,11 +316,11 @@ def _plain(tracks: Sequence[Track]) -> list[dict[str, str]]:
 
 def _require_known(tracks: Sequence[Track]) -> None:
     if unknown := [each for each in tracks if each.kind.value == "UNKNOWN"]:
-        fail(f"whether {', '.join(each.group for each in unknown)} consumed it is unknown: {unknown[0].detail}")
+        fail(f"cannot determine whether {', '.join(each.group for each in unknown)} consumed it: {unknown[0].detail}")
 
 
 def _print_tracks(tracks: Sequence[Track]) -> None:
-    print_table(["group", "track", "detail"], [list(each.values()) for each in _plain(tracks)])
+    print_table(["group", "status", "detail"], [list(each.values()) for each in _plain(tracks)])
 
 
 def _print(found: trimq.Received) -> None:
@@ -322,17 +338,19 @@ def _time(text: str | None, option: str) -> datetime | None:
 
 @click.group("timer")
 def timer() -> None:
-    """Messages that wait for their time (delay, at): list, cancel."""
+    """List and cancel delayed messages."""
 
 
 @timer.command("list")
 @namesrv_option
-@click.option("-t", "--topic", help="Only messages of this topic.")
-@click.option("-c", "--count", type=click.IntRange(1, 100_000), default=100, show_default=True, help="At most so many.")
+@click.option("-t", "--topic", help="Show only messages for this topic.")
+@click.option(
+    "-c", "--count", type=click.IntRange(1, 100_000), default=100, show_default=True, help="Maximum number of messages."
+)
 @json_option
 @with_admin
 async def timer_list(admin: Admin, topic: str | None, count: int, as_json: bool) -> None:
-    """What waits, by due time."""
+    """List pending delayed messages by due time."""
     found = (await admin.timers(topic, limit=count))[:count]
     if as_json:
         print_json([{**asdict(each), "due": each.due.isoformat(), "sent": each.sent.isoformat()} for each in found])
@@ -349,11 +367,14 @@ async def timer_list(admin: Admin, topic: str | None, count: int, as_json: bool)
 @timer.command("cancel")
 @namesrv_option
 @click.option("-t", "--topic", required=True)
-@click.option("-i", "--id", "ids", required=True, multiple=True, help="Unique id; may be given several times.")
+@click.option("-i", "--id", "ids", required=True, multiple=True, help="Unique id. Repeatable.")
 @json_option
 @with_admin
 async def timer_cancel(admin: Admin, topic: str, ids: tuple[str, ...], as_json: bool) -> None:
-    """Cancel messages by their ids, one result each. Exit status 1 when one of them did not wait any more."""
+    """Cancel delayed messages by id.
+
+    Prints one result per message. Exits with status 1 if any was not pending.
+    """
     ids = tuple(dict.fromkeys(ids))
     done = await admin.cancel_timers(topic, ids)
     results = [{"id": wanted, "cancelled": cancelled} for wanted, cancelled in zip(ids, done, strict=True)]
@@ -361,30 +382,30 @@ async def timer_cancel(admin: Admin, topic: str, ids: tuple[str, ...], as_json: 
         print_json(results)
     else:
         for result in results:
-            echo(f"{result['id']}: {'cancelled' if result['cancelled'] else 'does not wait (any more)'}")
+            echo(f"{result['id']}: {'cancelled' if result['cancelled'] else 'not pending'}")
     missed = sum(not result["cancelled"] for result in results)
     if missed:
-        fail(f"{missed} of {len(results)} messages did not wait any more")
+        fail(f"could not cancel {missed} of {plural(len(results), 'message')}: not pending")
 
 
 @click.group("schedule")
 def schedule() -> None:
-    """Messages that the brokers send again and again: set, list, cancel."""
+    """Manage messages that brokers send on a cron schedule."""
 
 
 @schedule.command("set")
 @namesrv_option
 @click.option("-t", "--topic", required=True)
-@click.option("--name", required=True, help="A topic has one schedule of each name.")
-@click.option("--cron", required=True, help="[Second] minute hour day month weekday, as in '30 6 * * MON-FRI'.")
-@click.option("-p", "--body", required=True, help="What the message says, as UTF-8.")
-@click.option("--zone", default="UTC", show_default=True, help="Time zone, as in Europe/Berlin.")
-@click.option("--tag", help="The message's tag.")
+@click.option("--name", required=True, help="Schedule name, unique within the topic.")
+@click.option("--cron", required=True, help="[second] minute hour day month weekday, such as '30 6 * * MON-FRI'.")
+@click.option("-p", "--body", required=True, help="Message body, sent as UTF-8.")
+@click.option("--zone", default="UTC", show_default=True, help="Time zone, such as Europe/Berlin.")
+@click.option("--tag", help="Message tag.")
 @json_option
 def schedule_set(
     namesrv: str, topic: str, name: str, cron: str, body: str, zone: str, tag: str | None, as_json: bool
 ) -> None:
-    """Make a schedule, or replace it."""
+    """Create or replace a schedule."""
     content = body.encode("utf-8", "surrogateescape")
     made = with_client(namesrv, lambda mq: mq.repeat(topic, content, name=name, cron=cron, zone=zone, tag=tag))
     _print_schedules([made], as_json)
@@ -392,11 +413,11 @@ def schedule_set(
 
 @schedule.command("list")
 @namesrv_option
-@click.option("-t", "--topic", help="Only those of this topic.")
+@click.option("-t", "--topic", help="Show only this topic's schedules.")
 @json_option
 @with_admin
 async def schedule_list(admin: Admin, topic: str | None, as_json: bool) -> None:
-    """All schedules, and when each is due next."""
+    """List schedules and their next due times."""
     _print_schedules(await admin.schedules(topic), as_json)
 
 
@@ -407,9 +428,12 @@ async def schedule_list(admin: Admin, topic: str | None, as_json: bool) -> None:
 @json_option
 @with_admin
 async def schedule_cancel(admin: Admin, topic: str, name: str, as_json: bool) -> None:
-    """End a schedule. Exit status 1 when there is none of this name."""
+    """Cancel a schedule.
+
+    Exits with status 1 if the schedule does not exist.
+    """
     if not await admin.cancel_schedule(topic, name):
-        fail(f"{topic} has no schedule {name}: trimq schedule list shows all")
+        fail(f"topic {topic} has no schedule {name}: see trimq schedule list")
     if as_json:
         print_json({"name": name, "cancelled": True})
     else:

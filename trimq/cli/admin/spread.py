@@ -1,4 +1,4 @@
-"""`trimq admin topic`, `group drain` and `group remove`: the commands over `trimq.admin.placement`."""
+"""`trimq admin topic`, `group drain` and `group remove`, the commands for `trimq.admin.placement`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import trio
 
 from trimq.admin.api import Admin
 from trimq.admin.placement import Drain, Placement, even_shares, not_drained
+from trimq.admin.plural import plural
 from trimq.cli.admin.common import (
     cluster_option,
     with_admin,
@@ -19,20 +20,29 @@ from trimq.wire.body.topic_config import LOGICAL_QUEUES_MAX
 
 __all__ = ["drain", "remove", "topic"]
 
-_yes = click.option("--yes", is_flag=True, help="Do it; without, only say what would be done.")
+_yes = click.option("--yes", is_flag=True, help="Apply the changes. Without this, only show them.")
 
 
 @click.group("topic")
 def topic() -> None:
-    """Topics with logical queues, which move between replica groups without a message being copied."""
+    """Manage logical queues, which move between replica groups without copying messages."""
 
 
 @topic.command("spread")
 @namesrv_option
 @click.option("-t", "--topic", "name", required=True)
-@click.option("-q", "--queues", type=click.IntRange(1, LOGICAL_QUEUES_MAX), help="Create it with so many, or add some.")
 @click.option(
-    "-g", "--group", "groups", multiple=True, help="Over these replica groups.  [default: all but drained ones]"
+    "-q",
+    "--queues",
+    type=click.IntRange(1, LOGICAL_QUEUES_MAX),
+    help="Total number of queues, to create the topic or add queues.",
+)
+@click.option(
+    "-g",
+    "--group",
+    "groups",
+    multiple=True,
+    help="Replica group to use. Repeatable.  [default: all that are not drained]",
 )
 @cluster_option
 @_yes
@@ -41,22 +51,25 @@ def topic() -> None:
 async def spread(
     admin: Admin, name: str, queues: int | None, groups: Sequence[str], cluster: str | None, yes: bool, as_json: bool
 ) -> None:
-    """Create logical queues, or share them out evenly with the fewest moves."""
+    """Create logical queues, or rebalance them evenly.
+
+    Rebalancing moves as few queues as possible.
+    """
     placement = await Placement.of(admin.session, name)
     has = len(placement.chains)
     if not has and queues is None:
-        raise NoRoute(f"there is no topic {name}", advice="create it with --queues N")
+        raise NoRoute(f"topic {name} does not exist", advice="create it with --queues N")
     if queues is not None and queues < has:
         raise BadRequest(
-            f"{name} has {has} logical queues, and their number never falls",
-            advice="they can be spread over fewer replica groups",
+            f"topic {name} has {plural(has, 'logical queue')}, and the number cannot be reduced",
+            advice="you can spread them over fewer replica groups",
         )
     clusters = (await admin.session.cluster(cluster)).clusterAddrTable
     if not groups and cluster is None and len(clusters) > 1:
-        raise NoRoute(f"there are {len(clusters)} clusters: {', '.join(clusters)}", advice="choose one with -c")
+        raise NoRoute(f"found {len(clusters)} clusters: {', '.join(clusters)}", advice="choose one with -c")
     chosen = groups or await not_drained(admin.session, clusters[cluster] if cluster else list(placement.leaders))
     placement.check(chosen)
-    await _carry_out(placement, even_shares(placement.owners, queues or has, chosen), yes, as_json)
+    await _apply(placement, even_shares(placement.owners, queues or has, chosen), yes, as_json)
 
 
 @topic.command("move")
@@ -72,24 +85,27 @@ async def move(admin: Admin, name: str, queue: int, to: str, yes: bool, as_json:
     placement = await Placement.of(admin.session, name)
     placement.check([to])
     if queue not in placement.chains:
-        raise NoRoute(f"{name} has no logical queue {queue}", advice=f"trimq topic show {name} lists them")
-    await _carry_out(placement, {**placement.owners, queue: to}, yes, as_json)
+        raise NoRoute(f"{name} has no logical queue {queue}", advice=f"see trimq topic show {name}")
+    await _apply(placement, {**placement.owners, queue: to}, yes, as_json)
 
 
-async def _carry_out(placement: Placement, wanted: Mapping[int, str], yes: bool, as_json: bool) -> None:
+async def _apply(placement: Placement, wanted: Mapping[int, str], yes: bool, as_json: bool) -> None:
     owners, began = placement.owners, trio.current_time()
     if yes:
         await placement.change(wanted)
         route = await placement.session.route(placement.topic)
         if route is not None and not route.logical_queues:
-            fail(f"the name server shows {placement.topic} as a plain topic: upgrade it before any client begins")
+            fail(
+                f"the name server reports {placement.topic} as a plain topic: upgrade the name server before clients "
+                "use the topic"
+            )
     older = {queue: sorted({each.bname for each in chain[:-1]}) for queue, chain in placement.chains.items()}
     if as_json:
         rows = [{"queue": q, "from": owners.get(q), "to": to, "older": older.get(q, [])} for q, to in wanted.items()]
         print_json({"topic": placement.topic, "done": yes, "queues": rows})
         return
     print_table(
-        ["queue", "group", "goes to", "older messages in"],
+        ["queue", "group", "moves to", "older messages in"],
         [
             [q, owners.get(q, "(new)"), "" if to == owners.get(q) else to, " ".join(older.get(q, ()))]
             for q, to in wanted.items()
@@ -99,22 +115,34 @@ async def _carry_out(placement: Placement, wanted: Mapping[int, str], yes: bool,
     if yes:
         echo(f"{new} created, {moves} moved, in {trio.current_time() - began:.2f} s")
     else:
-        echo(f"{new} to create, {moves} to move" + (": --yes does it" if new or moves else ""))
+        echo(f"{new} to create, {moves} to move" + (": pass --yes to apply" if new or moves else ""))
 
 
 @click.command("drain")
 @namesrv_option
-@click.option("-g", "--group", required=True, metavar="NAME", help="The replica group (brokerName) that is to go.")
-@click.option("--to", multiple=True, metavar="GROUP", help="Who takes its work.  [default: all others of its cluster]")
-@click.option("--wait", type=click.FloatRange(0), default=600.0, show_default=True, help="Seconds for the consumers.")
+@click.option("-g", "--group", required=True, metavar="NAME", help="Replica group (brokerName) to drain.")
+@click.option(
+    "--to",
+    multiple=True,
+    metavar="GROUP",
+    help="Replica group that takes over. Repeatable.  [default: all others in the cluster]",
+)
+@click.option(
+    "--wait",
+    type=click.FloatRange(0),
+    default=600.0,
+    show_default=True,
+    help="Seconds to wait for consumers to catch up.",
+)
 @_yes
 @json_option
 @with_admin
 async def drain(admin: Admin, group: str, to: Sequence[str], wait: float, yes: bool, as_json: bool) -> None:
-    """Empty a replica group, so that it can be stopped for good.
+    """Drain a replica group so that it can be removed.
 
-    New messages go to the other groups. When every consumer group has read what this one has, the logical queues let
-    go of it: those messages cannot be read again. Ends with status 1 while something is left; run it again then.
+    New messages go to the other replica groups. Once every consumer group has consumed this group's messages, logical
+    queues release them, and they cannot be read again. Exits with status 1 if the drain is incomplete. Run it again to
+    continue.
     """
     logged_at = -float("inf")
 
@@ -134,31 +162,33 @@ async def drain(admin: Admin, group: str, to: Sequence[str], wait: float, yes: b
     if as_json:
         print_json({"group": group, "steps": steps, "catalog": catalog, "left": left, "drained": yes and not left})
     elif not yes:
-        echo(*[*(f"left now: {each}" for each in left), "nothing was changed: --yes does it"])
+        echo(*[*(f"remaining: {each}" for each in left), "nothing was changed: pass --yes to apply"])
     elif not left:
-        echo(f"{group} is drained after {trio.current_time() - began:.1f} s: it can be stopped or removed")
+        echo(f"{group} drained in {trio.current_time() - began:.1f} s: it can now be stopped or removed")
     if yes and left:
         fail(f"{group} is not drained, keep it running: {'; '.join(left)}")
 
 
 @click.command("remove")
 @namesrv_option
-@click.option("-g", "--group", required=True, metavar="NAME", help="The replica group (brokerName).")
+@click.option("-g", "--group", required=True, metavar="NAME", help="Replica group (brokerName).")
 @click.option(
     "--force",
     is_flag=True,
-    help="Do not check that it is drained: for a group that is down for good, or replicas that a removal has missed.",
+    help="Skip the check that it is drained. Use this for a group that is permanently down, or for replicas that an "
+    "earlier removal missed.",
 )
 @_yes
 @json_option
 @with_admin
 async def remove(admin: Admin, group: str, force: bool, yes: bool, as_json: bool) -> None:
-    """Close a drained replica group, while its processes go on with their other groups.
+    """Remove a drained replica group.
 
-    No file is deleted. If the group has plain topics, the command watches them for 35 s first.
+    Its processes keep serving their other replica groups, and no files are deleted. If the group has plain topics, the
+    command first waits until they have been idle for 35 s.
     """
     stays = await admin.remove_replica_group(group, force=force, preview=not yes)
     if as_json:
         print_json({"group": group, "replicas": stays, "removed": yes})
     else:
-        echo(*[*stays, f"{group} is removed" if yes else "nothing was changed: --yes does it"])
+        echo(*[*stays, f"removed replica group {group}" if yes else "nothing was changed: pass --yes to apply"])

@@ -1,4 +1,4 @@
-"""`trimq admin` commands for topics: which there are, where, how full; create, change and delete them."""
+"""`trimq admin` commands for topics: list, inspect, create, change and delete them."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import msgspec
 
 from trimq.admin.api import Admin
 from trimq.admin.placement import not_drained
+from trimq.admin.plural import plural
 from trimq.admin.session import in_parallel, leaders
 from trimq.admin.times import utc
 from trimq.admin.topics import known_route, permission_text, topic_kind
@@ -41,11 +42,11 @@ __all__ = [
 
 @click.command("topicList")
 @namesrv_option
-@click.option("-c", "--cluster", help="Only topics of this cluster.")
+@click.option("-c", "--cluster", help="Show only topics in this cluster.")
 @json_option
 @with_admin
 async def topic_list(admin: Admin, cluster: str | None, as_json: bool) -> None:
-    """All topics and where they are."""
+    """List all topics and their brokers."""
     if cluster:
         await admin.session.cluster(cluster)
     topics = await admin.session.topics()
@@ -75,7 +76,7 @@ async def topic_list(admin: Admin, cluster: str | None, as_json: bool) -> None:
 @json_option
 @with_admin
 async def topic_route(admin: Admin, topic: str, as_json: bool) -> None:
-    """Brokers and queues of one topic."""
+    """Show a topic's brokers and queues."""
     route = await known_route(admin.session, topic)
     if as_json:
         print_json(msgspec.to_builtins(route, str_keys=True))
@@ -99,9 +100,9 @@ async def topic_route(admin: Admin, topic: str, as_json: bool) -> None:
 @click.option("-r", "--read-queues", type=click.IntRange(1, 65535), default=8, show_default=True)
 @click.option("-w", "--write-queues", type=click.IntRange(1, 65535), default=8, show_default=True)
 @click.option("-p", "--perm", type=click.Choice(["2", "4", "6"]), default="6", help="2 write, 4 read, 6 both.")
-@click.option("-o", "--order", is_flag=True, help="Mark it as an ordered topic.")
-@click.option("-a", "--attributes", default="", metavar="+NAME=VALUE,-NAME", help="Attributes to set and to remove.")
-@click.option("--hide-unread", is_flag=True, help="Take queues away although they hold unread messages.")
+@click.option("-o", "--order", is_flag=True, help="Mark the topic as ordered.")
+@click.option("-a", "--attributes", default="", metavar="+NAME=VALUE,-NAME", help="Attributes to set or remove.")
+@click.option("--hide-unread", is_flag=True, help="Remove queues even if they have unread messages.")
 @json_option
 @with_admin
 async def update_topic(
@@ -115,12 +116,15 @@ async def update_topic(
     as_json: bool,
     **settings: Any,
 ) -> None:
-    """Create a topic or change its queues, on the leader of every broker name."""
+    """Create a topic or change its queues.
+
+    By default, the change applies to every replica group in the cluster.
+    """
     targets = await leaders(admin.session, cluster, broker)
     writable = [name for name in targets if int(perm) & 2 and ":" not in name and name != topic]
     for name in sorted(set(writable) - set(await not_drained(admin.session, writable))):
         advice = f"run trimq broker drain {name} again before you stop it"
-        echo(f"warning: {name} is drained, and will take messages of {topic}: {advice}", err=True)
+        echo(f"warning: {name} is drained, but will accept messages for {topic}: {advice}", err=True)
     change = admin.put_topic(
         topic, perm=int(perm), ordered=order, force=hide_unread, cluster=cluster, broker=broker, **settings
     )
@@ -138,22 +142,26 @@ async def update_topic(
 async def update_perm(
     admin: Admin, topic: str, perm: str, cluster: str | None, broker: str | None, as_json: bool
 ) -> None:
-    """Say whether a topic may be read and written; its queues stay as they are."""
+    """Set a topic's read and write permission without changing its queues."""
     await report_change(topic, admin.update_topic(topic, perm=int(perm), cluster=cluster, broker=broker), as_json)
 
 
 async def _at_stake(admin: Admin, topic: str, cluster: str | None, broker: str | None) -> str:
-    await admin.topic_info(topic, cluster=cluster, broker=broker)  # raises if there is no such topic
+    await admin.topic_info(topic, cluster=cluster, broker=broker)  # raises if the topic does not exist
     count = sum(each.messages for each in await admin.topic_queues(topic, cluster=cluster, broker=broker))
     names = ", ".join(await admin.topic_readers(topic, cluster=cluster, broker=broker)) or "none"
-    return f"{topic} holds {count} messages; consumer groups that read it: {names}"
+    return f"{topic} has {plural(count, 'message')}; consumer groups that read it: {names}"
 
 
 @click.command("topicRetention")
 @namesrv_option
 @click.option("-t", "--topic", required=True)
-@click.option("--age", metavar="TIME|off", help="Delete messages at this age, such as 30m or 2d.")
-@click.option("--queue-size", metavar="SIZE|off", help="Delete the oldest of a queue that holds more, such as 500MiB.")
+@click.option("--age", metavar="TIME|off", help="Delete messages older than this, such as 30m or 2d.")
+@click.option(
+    "--queue-size",
+    metavar="SIZE|off",
+    help="Delete the oldest messages of a queue that exceeds this size, such as 500MiB.",
+)
 @cluster_option
 @broker_option
 @json_option
@@ -167,7 +175,10 @@ async def topic_retention(
     broker: str | None,
     as_json: bool,
 ) -> None:
-    """Show or set how long and how much a topic keeps. What is over a limit is deleted, read or not."""
+    """Show or set a topic's retention by age and size.
+
+    Messages over a limit are deleted, whether or not they were consumed.
+    """
     if age is not None or queue_size is not None:
         change = admin.set_retention(topic, age=age, queue_size=queue_size, cluster=cluster, broker=broker)
         await report_change(topic, change, as_json)
@@ -183,7 +194,7 @@ async def topic_retention(
 @click.command("purgeTopic")
 @namesrv_option
 @click.option("-t", "--topic", required=True)
-@click.option("--before", metavar="TIME", help="Only what was stored before this time.")
+@click.option("--before", metavar="TIME", help="Delete only messages stored before this time.")
 @cluster_option
 @broker_option
 @yes_option
@@ -192,11 +203,17 @@ async def topic_retention(
 async def purge_topic(
     admin: Admin, topic: str, before: str | None, cluster: str | None, broker: str | None, yes: bool, as_json: bool
 ) -> None:
-    """Delete the messages of a topic, which stays; says first who reads it, and asks."""
+    """Delete a topic's messages but keep the topic.
+
+    Lists the topic's consumer groups and asks for confirmation.
+    """
     limit = None if before is None else read_time(before, "--before")
     if not yes:
-        which = "All that it holds" if limit is None else f"What was stored before {utc(to_ms(limit))} UTC"
-        confirm_deletion(await _at_stake(admin, topic, cluster, broker), f"{which} goes, read or not.")
+        which = "All messages" if limit is None else f"Messages stored before {utc(to_ms(limit))} UTC"
+        confirm_deletion(
+            await _at_stake(admin, topic, cluster, broker),
+            f"{which} will be deleted, whether or not they were consumed.",
+        )
     await report_change(topic, admin.purge_topic(topic, before=limit, cluster=cluster, broker=broker), as_json)
 
 
@@ -211,7 +228,10 @@ async def purge_topic(
 async def delete_topic(
     admin: Admin, topic: str, cluster: str | None, broker: str | None, yes: bool, as_json: bool
 ) -> None:
-    """Delete a topic with its messages and the offsets of its readers; says first who reads it, and asks."""
+    """Delete a topic with its messages and consumer offsets.
+
+    Lists the topic's consumer groups and asks for confirmation.
+    """
     if not yes:
         confirm_deletion(await _at_stake(admin, topic, cluster, broker))
     await report_change(topic, admin.delete_topic(topic, cluster=cluster, broker=broker), as_json, done="deleted")
@@ -220,11 +240,11 @@ async def delete_topic(
 @click.command("allocateMQ")
 @namesrv_option
 @click.option("-t", "--topic", required=True)
-@click.option("-i", "--members", "--ipList", required=True, help="Client ids, with a comma between them.")
+@click.option("-i", "--members", "--ipList", required=True, help="Client ids, separated by commas.")
 @json_option
 @with_admin
 async def allocate(admin: Admin, topic: str, members: str, as_json: bool) -> None:
-    """Which member would get which queues, as consumers share them by default."""
+    """Show how the default strategy would assign queues to consumers."""
     route = await known_route(admin.session, topic)
     queues = [Queue(topic, LOGICAL_GROUP, n) for n in range(route.logical_queues)] or sorted(
         Queue(topic, each.brokerName, n) for each in route.queueDatas for n in range(each.readQueueNums)
@@ -240,11 +260,11 @@ async def allocate(admin: Admin, topic: str, members: str, as_json: bool) -> Non
 @click.command("topicStatus")
 @namesrv_option
 @click.option("-t", "--topic", required=True)
-@click.option("-c", "--cluster", help="Only on brokers of this cluster.")
+@click.option("-c", "--cluster", help="Show only brokers in this cluster.")
 @json_option
 @with_admin
 async def topic_status(admin: Admin, topic: str, cluster: str | None, as_json: bool) -> None:
-    """Offsets of each queue of a topic, and when its last message came."""
+    """Show each queue's offsets and the time of its last message."""
     await known_route(admin.session, topic)
     queues = await admin.topic_queues(topic, cluster=cluster)
     rows = [[each.queue.group, each.queue.id, each.first, each.end, utc(each.last_ms)] for each in queues]
@@ -252,7 +272,7 @@ async def topic_status(admin: Admin, topic: str, cluster: str | None, as_json: b
         print_json([dict(zip(("broker", "queue", "min", "max", "last_update"), row, strict=True)) for row in rows])
         return
     print_table(["broker", "queue", "min offset", "max offset", "last message (UTC)"], rows)
-    echo(f"{topic} holds {sum(each.messages for each in queues)} messages")
+    echo(f"{topic} has {plural(sum(each.messages for each in queues), 'message')}")
 
 
 @click.command("topicClusterList")
@@ -261,7 +281,7 @@ async def topic_status(admin: Admin, topic: str, cluster: str | None, as_json: b
 @json_option
 @with_admin
 async def topic_clusters(admin: Admin, topic: str, as_json: bool) -> None:
-    """The clusters that have a topic."""
+    """List the clusters that have a topic."""
     clusters = sorted({broker.cluster for broker in (await known_route(admin.session, topic)).brokerDatas})
     if as_json:
         print_json(clusters)

@@ -1,5 +1,5 @@
-"""`trimq NOUN VERB`: one module for each noun, over `trimq.admin`.
+"""`trimq NOUN VERB`: one module per noun, built on `trimq.admin`.
 
-The library is imported only when a command runs, so help is instant. A verb that differs from a command of
-`trimq admin` only in its spelling invokes that command.
+The library is imported only when a command runs, to keep help fast. A verb that differs from a `trimq admin` command
+only in its syntax invokes that command.
 """

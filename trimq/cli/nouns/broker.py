@@ -27,7 +27,7 @@ __all__ = ["command"]
 
 _name: Callable[[Any], Any] = click.argument("group", metavar="BROKER")
 _node: Callable[[Any], Any] = click.argument("node")
-_keys: Callable[[Any], Any] = click.option("-k", "--key", "keys", multiple=True, help="Only this key. Repeatable.")
+_keys: Callable[[Any], Any] = click.option("-k", "--key", "keys", multiple=True, help="Show only this key. Repeatable.")
 _wait: Callable[[Any], Any] = click.option(
     "--wait",
     "wait_s",
@@ -73,7 +73,7 @@ def _summary(report: GroupReport) -> dict[str, Any]:
 
 
 def _finish(reports: Sequence[GroupReport], as_json: bool) -> None:
-    """Print what replicas report as wrong, and fail if the state of any is unknown."""
+    """Print the problems that replicas report, and fail if the state of any replica is unknown."""
     from trimq.cli.admin.group import require_observed
 
     for report in () if as_json else reports:
@@ -82,7 +82,7 @@ def _finish(reports: Sequence[GroupReport], as_json: bool) -> None:
                 echo(f"warning: {report.name} {node}: {replica.detail}", err=True)
     require_observed(reports)
     if foreign := [report.name for report in reports if report.foreign]:
-        fail(f"the state of {', '.join(foreign)} is unknown: for Apache's brokers, use trimq admin clusterList")
+        fail(f"the state of {', '.join(foreign)} is unknown: for Apache RocketMQ brokers, use trimq admin clusterList")
 
 
 @command.command("list")
@@ -90,7 +90,7 @@ def _finish(reports: Sequence[GroupReport], as_json: bool) -> None:
 def list_brokers(namesrv: str, as_json: bool) -> None:
     """List replica groups and their leaders.
 
-    The exit status is 1 if the state of a replica is unknown.
+    Exits with status 1 if a replica's state is unknown.
     """
     reports = call(namesrv, lambda admin: admin.replica_groups())
     summaries = [_summary(each) for each in reports]
@@ -142,7 +142,7 @@ def show(group: str, namesrv: str, as_json: bool) -> None:
 @_keys
 @common_options
 def stats(**options: Any) -> None:
-    """Show each replica's rates, disk use and other statistics."""
+    """Show each replica's rates, disk usage and statistics."""
     from trimq.cli.admin import broker
 
     invoke(broker.broker_status, **options)
@@ -193,17 +193,17 @@ def transfer(group: str, node: str, namesrv: str, as_json: bool) -> None:
     if as_json:
         print_json({"group": group, "to": leader})
     else:
-        echo(f"{group}: leadership handed over" + (f" to {leader}" if leader else ""))
+        echo(f"{group}: leadership transferred" + (f" to {leader}" if leader else ""))
 
 
 @command.command("add-replica")
 @_name
 @click.argument("address", metavar="HOST:PORT")
-@click.option("--rank", type=int, default=-1, metavar="N", help="Its place among the preferred leaders, 0 first.")
+@click.option("--rank", type=int, default=-1, metavar="N", help="Rank among the preferred leaders, 0 first.")
 @_wait
 @common_options
 def add_replica(**options: Any) -> None:
-    """Add a replica, as a learner that does not vote yet.
+    """Add a replica as a non-voting learner.
 
     HOST:PORT is its client address. Start it first, with the group's brokerName, an empty store, and dLegerPeers
     listing itself and the current members. Afterwards, run promote-learner.
@@ -219,7 +219,7 @@ def add_replica(**options: Any) -> None:
 @_wait
 @common_options
 def promote_learner(**options: Any) -> None:
-    """Make a learner a voter, once it has caught up."""
+    """Promote a learner to a voter once it has caught up."""
     from trimq.cli.admin import group
 
     invoke(group.promote_learner, **options)
@@ -250,7 +250,7 @@ def remove_replica(yes: bool, **options: Any) -> None:
     required=True,
     multiple=True,
     metavar="HOST:PORT",
-    help="A client address of a running broker process. Repeat it for each replica.",
+    help="Client address of a running broker process. Repeat for each replica.",
 )
 @click.option("--preferred", default="", metavar="NODE", help="The preferred leader.")
 @common_options
@@ -263,22 +263,24 @@ def create(**options: Any) -> None:
 
 @command.command()
 @_name
-@click.option("--to", multiple=True, metavar="BROKER", help="Who takes over. Repeatable.  [default: all others]")
+@click.option(
+    "--to", multiple=True, metavar="BROKER", help="Replica group that takes over. Repeatable.  [default: all others]"
+)
 @click.option(
     "--wait",
     type=click.FloatRange(0),
     default=600.0,
     metavar="SECONDS",
-    help="For consumers to finish.  [default: 600]",
+    help="How long to wait for consumers to catch up.  [default: 600]",
 )
 @dry_run_option
 @yes_option
 @common_options
 def drain(**options: Any) -> None:
-    """Move a replica group's work to the others.
+    """Drain a replica group so that it can be deleted.
 
-    New messages go to the other groups. Once every consumer group has read this one's messages, its logical queues drop
-    them. The exit status is 1 while something is left: then run it again.
+    New messages go to the other replica groups. Once every consumer group has consumed this group's messages, logical
+    queues release them. Exits with status 1 if the drain is incomplete. Run it again to continue.
     """
     from trimq.cli.admin import spread
 
@@ -288,24 +290,24 @@ def drain(**options: Any) -> None:
 
 @command.command()
 @_name
-@click.option("--force", is_flag=True, help="Even if it is not drained, or is down for good.")
+@click.option("--force", is_flag=True, help="Remove it even if it is not drained, or is permanently down.")
 @dry_run_option
 @yes_option
 @common_options
 def delete(**options: Any) -> None:
     """Remove a drained replica group from the cluster.
 
-    Its files stay on disk, and its processes keep serving their other groups. If it has plain topics, the command first
-    watches them for 35 s.
+    Its files stay on disk, and its processes keep serving their other replica groups. If it has plain topics, the
+    command first waits until they have been idle for 35 s.
     """
     from trimq.cli.admin import spread
 
-    loss = ["Its messages can no longer be read, consumed or not."] * options["force"]
+    loss = ["Its messages will no longer be readable, whether or not they were consumed."] * options["force"]
     plan_and_apply(spread.remove, f"Remove {options['group']}", *loss, **options)
 
 
 @command.command()
-@click.option("-c", "--cluster", help="Needed if the name server has several clusters.")
+@click.option("-c", "--cluster", help="Cluster name. Required if the name server has several clusters.")
 @common_options
 def sync(**options: Any) -> None:
     """Copy missing accounts and settings between groups.

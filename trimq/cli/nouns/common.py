@@ -1,4 +1,4 @@
-"""What the noun-verb commands share: calling the library, common options, and formats."""
+"""Helpers shared by the noun-verb commands: library calls, common options and formatting."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ import click
 from trimq.cli.connection import target
 from trimq.cli.output import confirm, echo, json_option, namesrv_option, print_json, run_async
 from trimq.errors import Denied
-from trimq.message.names import LOGICAL_GROUP
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
@@ -24,11 +23,9 @@ __all__ = [
     "call",
     "common_options",
     "confirm_on_cluster",
-    "count",
     "dry_run_option",
     "invoke",
     "plan_and_apply",
-    "queue_label",
     "report",
     "restriction",
     "visible",
@@ -42,13 +39,13 @@ broker_option: Callable[[Any], Any] = click.option("-b", "--broker", help="Only 
 dry_run_option: Callable[[Any], Any] = click.option("--dry-run", is_flag=True, help="Only show what would change.")
 
 
-def common_options(command: Callable[..., None]) -> Any:  # Any: as click's own decorators
+def common_options(command: Callable[..., None]) -> Any:  # Any: as in click's decorators
     """Add `-n`, `--context` and `--json`."""
     return namesrv_option(json_option(command))
 
 
 def call(namesrv: str, request: Callable[[Admin], Awaitable[T]]) -> T:
-    """The result of library calls on one connection. An error ends the command."""
+    """Run `request` with an `Admin` and return its result. An error exits the command."""
     from trimq.admin.api import open_admin
 
     results: list[T] = []
@@ -62,12 +59,12 @@ def call(namesrv: str, request: Callable[[Admin], Awaitable[T]]) -> T:
 
 
 async def restriction(admin: Admin) -> str:
-    """Why this account cannot see the whole cluster; empty if it can."""
+    """Return why this account cannot see the whole cluster, or "" if it can."""
     return await admin.session.inspect_refusal(next(iter((await admin.session.leaders()).values())))
 
 
 async def visible(admin: Admin, rows: list[T], what: str) -> list[T]:
-    """Brokers list only what the account has rights for: warn about that, and never present it as an empty list."""
+    """Return `rows`, with a warning if the account's rights limit them. Raises `Denied` if none is visible."""
     if reason := await restriction(admin):
         if not rows:
             raise Denied(f"no {what} are visible: {reason}")
@@ -76,19 +73,19 @@ async def visible(admin: Admin, rows: list[T], what: str) -> list[T]:
 
 
 def invoke(command: click.Command, **parameters: object) -> None:
-    """Run a command of `trimq admin`, with its defaults for the parameters that are left out."""
+    """Run a `trimq admin` command, using its defaults for omitted parameters."""
     click.get_current_context().invoke(command, **parameters)
 
 
 def confirm_on_cluster(action: str, *consequences: str) -> None:
-    """`confirm`, naming the cluster: with saved contexts, it is not on the command line."""
+    """Like `confirm`, but name the cluster, which is not on the command line when a context is used."""
     confirm(f"{action} on {target()}?", *consequences)
 
 
 def plan_and_apply(
     command: click.Command, action: str, *consequences: str, yes: bool, dry_run: bool, **parameters: object
 ) -> None:
-    """Run a command of `trimq admin` that prints only its plan without `--yes`; confirm between the two."""
+    """Run a `trimq admin` command without `--yes` to print its plan, confirm, then run it with `--yes`."""
     if dry_run or not (yes or parameters["as_json"]):
         invoke(command, yes=False, **parameters)
     if dry_run:
@@ -99,7 +96,7 @@ def plan_and_apply(
 
 
 def report(summary: str, outcomes: Sequence[Outcome], as_json: bool) -> None:
-    """Print a change that every replica group has made."""
+    """Print a change that every replica group has applied."""
     if as_json:
         print_json(
             [
@@ -124,17 +121,8 @@ def report(summary: str, outcomes: Sequence[Outcome], as_json: bool) -> None:
         echo(f"  {change}" + f" (in {', '.join(brokers)})" * (len(brokers) < len(outcomes)))
 
 
-def queue_label(broker: str, number: int) -> str:
-    """A queue's name in tables and options. A logical queue belongs to no replica group for good."""
-    return f"{'logical' if broker == LOGICAL_GROUP else broker}:{number}"
-
-
-def count(number: int, noun: str) -> str:
-    return f"{number:,} {noun}{'' if number == 1 else 's'}"
-
-
 def ago(millis: int | None) -> str:
-    """How long ago a time was, roughly; empty if there is none."""
+    """Format the approximate age of a timestamp, or return "" if it is not set."""
     if not millis or millis < 0:
         return ""
     seconds = max(0, int(datetime.now().timestamp() - millis / 1000))
@@ -143,5 +131,5 @@ def ago(millis: int | None) -> str:
 
 
 def body_preview(body: bytes) -> str:
-    """The start of a body, for a table."""
+    """Return the start of a body, for a table."""
     return body[:PREVIEW_BYTES].decode("utf-8", "backslashreplace") + "..." * (len(body) > PREVIEW_BYTES)

@@ -1,4 +1,4 @@
-"""`trimq dlq`: see which messages failed and why, and send them again."""
+"""`trimq dlq`: inspect and redrive dead letters."""
 
 from __future__ import annotations
 
@@ -9,13 +9,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from trimq.admin.plural import plural
 from trimq.cli import OrderedGroup
-from trimq.cli.nouns.common import ago, call, common_options, confirm_on_cluster, count, invoke, report, visible
+from trimq.cli.nouns.common import ago, call, common_options, confirm_on_cluster, invoke, report, visible
 from trimq.cli.output import echo, print_json, print_table, yes_option
 
 if TYPE_CHECKING:
     from trimq.admin.api import Admin
-    from trimq.admin.dead_letters import Buried, DeadLetterQueue, Reasons
+    from trimq.admin.dead_letters import DeadLetterMessage, DeadLetterQueue, Reasons
 
 __all__ = ["command"]
 
@@ -25,7 +26,7 @@ _to: Callable[[Any], Any] = click.option(
     type=click.Choice(["group", "topic"]),
     default="group",
     show_default=True,
-    help="To this consumer group only, or to the original topic and so to every group.",
+    help="Send to this consumer group only, or to the original topic, where every group receives it.",
 )
 
 
@@ -35,14 +36,14 @@ def command() -> None:
 
     \b
     Example:
-      trimq dlq list                     # which groups have some
-      trimq dlq show billing             # why they failed
+      trimq dlq list                     # list groups with dead letters
+      trimq dlq show billing             # show why they failed
       trimq dlq redrive billing --all    # deliver them again
     """
 
 
 async def _require_group(admin: Admin, group: str) -> None:
-    """A mistyped name must not look like a group without dead letters."""
+    """Raise for an unknown group, so that a typo is not mistaken for a group without dead letters."""
     from trimq.message.names import QUARANTINE_GROUP
 
     if group != QUARANTINE_GROUP:
@@ -56,18 +57,18 @@ def _cause(error_type: str, reason: str) -> str:
 @command.command("list")
 @click.argument("group", required=False)
 @click.option("-a", "--all", "redriven", is_flag=True, help="Include dead letters that were redriven.")
-@click.option("--limit", type=click.IntRange(1), metavar="N", help="With GROUP: at most N.  [default: 50]")
+@click.option("--limit", type=click.IntRange(1), metavar="N", help="With GROUP, show at most N.  [default: 50]")
 @common_options
 def list_letters(group: str | None, redriven: bool, limit: int | None, namesrv: str, as_json: bool) -> None:
-    """List the groups that have dead letters, or those of GROUP.
+    """List groups with dead letters, or the dead letters of GROUP.
 
-    A dead letter is open until it is redriven. The newest come first.
+    Results are sorted newest first. A dead letter is open until it is redriven.
     """
     if group is not None:
         _list_of_group(group, redriven, limit or 50, namesrv, as_json)
         return
     if limit is not None:
-        raise click.UsageError("--limit needs a GROUP")
+        raise click.UsageError("--limit requires a GROUP")
 
     async def read(admin: Admin) -> list[DeadLetterQueue]:
         return await visible(admin, await admin.dead_letter_queues(), "dead letters")
@@ -85,10 +86,10 @@ def list_letters(group: str | None, redriven: bool, limit: int | None, namesrv: 
 def _list_of_group(group: str, redriven: bool, limit: int, namesrv: str, as_json: bool) -> None:
     from trimq.cli.admin.dlq import letter_fields
 
-    async def read(admin: Admin) -> list[Buried]:
-        found: list[Buried] = []
+    async def read(admin: Admin) -> list[DeadLetterMessage]:
+        found: list[DeadLetterMessage] = []
         cursor = ""
-        while len(found) <= limit:  # one more shows whether the list is complete
+        while len(found) <= limit:  # fetch one extra to detect truncation
             wanted = min(limit + 1 - len(found), 200)
             page = await admin.browse_dead_letters(group, limit=wanted, only_open=not redriven, cursor=cursor)
             found += page.letters
@@ -105,7 +106,7 @@ def _list_of_group(group: str, redriven: bool, limit: int, namesrv: str, as_json
         rows = [
             [
                 each.id,
-                ago(round(each.buried_at.timestamp() * 1000)),
+                ago(round(each.dead_lettered_at.timestamp() * 1000)),
                 each.topic,
                 "(redriven) " * each.redriven + _cause(each.error_type, each.reason),
             ]
@@ -115,7 +116,7 @@ def _list_of_group(group: str, redriven: bool, limit: int, namesrv: str, as_json
     else:
         echo(f"{group} has no {'' if redriven else 'open '}dead letters", err=True)
     if len(letters) > limit:
-        echo(f"only the newest {limit} are shown: raise --limit for more", err=True)
+        echo(f"showing only the newest {limit}: increase --limit for more", err=True)
 
 
 @command.command()
@@ -143,7 +144,7 @@ def show(group: str, id: str | None, namesrv: str, as_json: bool) -> None:
     for each in found.reasons:
         echo(
             _cause(each.error_type, each.reason),
-            f"  {each.open:,} open of {each.total:,}; the first {ago(each.first_ms)}, the latest {ago(each.last_ms)}",
+            f"  {each.open:,} open of {each.total:,}; first {ago(each.first_ms)}, latest {ago(each.last_ms)}",
             f"  example: trimq dlq show {quote(group)} {quote(each.example_id)}",
         )
     if not found.reasons:
@@ -155,34 +156,36 @@ def show(group: str, id: str | None, namesrv: str, as_json: bool) -> None:
 @command.command()
 @_group
 @click.argument("ids", nargs=-1, metavar="[ID]...")
-@click.option("-a", "--all", "everything", is_flag=True, help="All open dead letters of the group.")
+@click.option("-a", "--all", "everything", is_flag=True, help="Redrive all open dead letters of the group.")
 @_to
 @common_options
 def redrive(ids: tuple[str, ...], everything: bool, **options: Any) -> None:
     """Deliver dead letters again.
 
-    They start with a new first attempt. The exit status is 1 if any could not be sent.
+    Their attempt count is reset. Exits with status 1 if any could not be sent.
     """
     from trimq.cli.admin.dlq import redrive_letters
 
     if everything == bool(ids):
-        raise click.UsageError("give either the IDs of dead letters, or --all")
+        raise click.UsageError("specify either dead letter IDs or --all")
     invoke(redrive_letters, ids=ids, everything=everything, **options)
 
 
 @command.command()
 @_group
 @click.argument("wanted", metavar="ID")
-@click.option("--body", help="The new body: text, @FILE, or - for standard input.")
-@click.option("--tag", help="The new tag; empty removes it.")
-@click.option("--key", "keys", multiple=True, help="Replaces all keys. Repeatable.")
-@click.option("--set", "changes", multiple=True, metavar="NAME=VALUE", help="A property; an empty value removes it.")
+@click.option("--body", help="New body: text, @FILE, or - for standard input.")
+@click.option("--tag", help="New tag. An empty value removes it.")
+@click.option("--key", "keys", multiple=True, help="Replace all keys. Repeatable.")
+@click.option(
+    "--set", "changes", multiple=True, metavar="NAME=VALUE", help="Set a property. An empty value removes it."
+)
 @_to
 @common_options
 def edit(**options: Any) -> None:
-    """Redrive a corrected copy of one dead letter.
+    """Redrive an edited copy of a dead letter.
 
-    With a changed body it gets a new id, and the property ORIGIN_MESSAGE_ID has the old one.
+    If the body changes, the copy gets a new id, and the property ORIGIN_MESSAGE_ID holds the old one.
     """
     from trimq.cli.admin.dlq import edit_letter
 
@@ -208,7 +211,7 @@ def purge(group: str, yes: bool, namesrv: str, as_json: bool) -> None:
         echo("[]" if as_json else f"{group} has no dead letters")
         return
     if not yes:
-        at_stake = f"{group} has {count(total, 'dead letter')}, of which {still_open:,} never got redriven."
+        at_stake = f"{group} has {plural(total, 'dead letter')} ({still_open:,} not redriven)."
         confirm_on_cluster("Delete them", at_stake)
     report(
         f"purged the dead letters of {group}", call(namesrv, lambda admin: admin.purge_topic(dlq_topic(group))), as_json

@@ -9,20 +9,19 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
+from trimq.admin.plural import plural
 from trimq.cli import OrderedGroup
 from trimq.cli.nouns.common import (
     ago,
     call,
     common_options,
     confirm_on_cluster,
-    count,
     dry_run_option,
     invoke,
-    queue_label,
     report,
     visible,
 )
-from trimq.cli.output import echo, fail, print_fields, print_json, print_table, yes_option
+from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, yes_option
 from trimq.errors import BadRequest
 from trimq.message.names import is_derived
 
@@ -49,7 +48,7 @@ def command() -> None:
 @click.option("-a", "--all", "system", is_flag=True, help="Include system groups.")
 @common_options
 def list_groups(topic: str | None, system: bool, namesrv: str, as_json: bool) -> None:
-    """List consumer groups, the one with the most lag first.
+    """List consumer groups, sorted by lag.
 
     Lag is the number of messages that a group has yet to process, including its retries.
     """
@@ -57,7 +56,7 @@ def list_groups(topic: str | None, system: bool, namesrv: str, as_json: bool) ->
 
     async def read(admin: Admin) -> list[dict[str, Any]]:
         if topic is not None:
-            await admin.topic_info(topic)  # a mistyped topic must not look like one without readers
+            await admin.topic_info(topic)  # so that a typo is not mistaken for a topic without readers
         groups = await admin.group_summaries(topic)
         dead = {each.group: each.open for each in await admin.dead_letter_queues()}
         rows = [
@@ -137,7 +136,7 @@ def show(group: str, topic: str, namesrv: str, as_json: bool) -> None:
             "group": group,
             "state": "paused" if found["paused"] else "active" if found["members"] else "no members",
             "lag": f"{found['lag']:,}" + (f", including {retries:,} to retry" if retries else ""),
-            "dead letters": f"{dead:,} (see why: trimq dlq show {quote(group)})" if dead else 0,
+            "dead letters": f"{dead:,} (see trimq dlq show {quote(group)})" if dead else 0,
             "members": ", ".join(found["members"]),
             "subscriptions": ", ".join(f"{name} ({filter})" for name, filter in found["subscriptions"].items()),
             "max retries": "no limit" if found["max_retries"] < 0 else found["max_retries"],
@@ -147,7 +146,7 @@ def show(group: str, topic: str, namesrv: str, as_json: bool) -> None:
     if found["queues"]:
         echo()
         print_table(
-            ["topic", "queue", "offset", "end", "lag", "behind since"],
+            ["topic", "queue", "offset", "end", "lag", "lagging since"],
             [
                 [
                     q["topic"],
@@ -164,7 +163,7 @@ def show(group: str, topic: str, namesrv: str, as_json: bool) -> None:
 
 
 def _delays(delays: Any) -> str:  # Any: `RetryPolicy.delays`
-    """As `--retry-delays` takes them."""
+    """Format retry delays in the syntax of `--retry-delays`."""
     if not delays:
         return "default"
     if isinstance(delays, Sequence):
@@ -175,12 +174,12 @@ def _delays(delays: Any) -> str:  # Any: `RetryPolicy.delays`
 @command.command()
 @_group
 @click.argument("client", required=False)
-@click.option("--stacks", is_flag=True, help="Ask each member what its threads or tasks are doing.")
+@click.option("--stacks", is_flag=True, help="Show the stack traces of each member's threads or tasks.")
 @common_options
 def members(group: str, client: str | None, stacks: bool, **options: Any) -> None:
     """List a group's connected members, or inspect one.
 
-    With CLIENT, a member's id, it shows that member's queues, and its rates of success and failure.
+    With CLIENT (a client id), shows that member's queues and its success and failure rates.
     """
     from trimq.cli.admin.connections import consumer_connection, consumer_status
 
@@ -195,7 +194,7 @@ def _settings(command: Callable[..., None]) -> Callable[..., None]:
         click.option(
             "--retry-delays",
             metavar="SECONDS",
-            help="Between attempts: a list (1,10,60), exponential:FIRST,MAX,FACTOR, or default.",
+            help="Delays between attempts: a list (1,10,60), exponential:FIRST,MAX,FACTOR, or default.",
         ),
         click.option(
             "--max-retries",
@@ -236,14 +235,14 @@ def create(group: str, max_retries: int | None, retry_delays: str | None, namesr
 @command.command()
 @_group
 @_settings
-@click.option("--resume/--pause", "enabled", default=None, help="Allow or stop deliveries to the group.")
+@click.option("--resume/--pause", "enabled", default=None, help="Resume or pause deliveries to the group.")
 @common_options
 def update(
     group: str, max_retries: int | None, retry_delays: str | None, enabled: bool | None, namesrv: str, as_json: bool
 ) -> None:
     """Change a group's retry policy, or pause or resume it."""
     if max_retries is None and retry_delays is None and enabled is None:
-        raise click.UsageError("nothing to change: give --max-retries, --retry-delays, --pause or --resume")
+        raise click.UsageError("nothing to change: pass --max-retries, --retry-delays, --pause or --resume")
     settings = _retry_settings(retry_delays)
     outcomes = call(
         namesrv,
@@ -255,7 +254,7 @@ def update(
 
 
 def _reworded(outcome: Outcome) -> Outcome:
-    """Changes in the words of `show`, not under RocketMQ's names."""
+    """Relabel changes with the field names of `show` instead of RocketMQ's."""
     from trimq.wire.body.base import encode_body
     from trimq.wire.body.retry import GroupRetryPolicy, read_policy
 
@@ -278,7 +277,7 @@ def _reworded(outcome: Outcome) -> Outcome:
     "--to",
     required=True,
     metavar="POSITION",
-    help="first, last, a time (2031-05-01T12:00, or 90m for that long ago), or with --queue an offset.",
+    help="first, last, a time such as 2031-05-01T12:00 or 90m (ago), or an offset (with --queue).",
 )
 @click.option("-q", "--queue", metavar="[BROKER:]NUMBER", help="Only this queue.")
 @dry_run_option
@@ -287,9 +286,9 @@ def _reworded(outcome: Outcome) -> Outcome:
 def reset(
     group: str, topic: str, to: str, queue: str | None, dry_run: bool, yes: bool, namesrv: str, as_json: bool
 ) -> None:
-    """Move a group's offsets, to replay or skip messages.
+    """Reset a group's offsets to replay or skip messages.
 
-    Members need not be stopped.
+    Members do not need to be stopped.
 
     \b
     Example:
@@ -300,7 +299,9 @@ def reset(
 
     position = read_position(to)
     if isinstance(position, int) and queue is None:
-        fail(f"--to {to} is an offset, which needs --queue; a time is like 2031-05-01T12:00 or 90m", 2)
+        fail(
+            f"--to {to} is an offset, which requires --queue; for a time, use a format like 2031-05-01T12:00 or 90m", 2
+        )
 
     async def preview(admin: Admin) -> dict[Queue, _Move]:
         await admin.group_info(group)
@@ -308,13 +309,15 @@ def reset(
         chosen = [each for each in changes if queue is None or queue in _spellings(each.queue)]
         if queue is not None and len(chosen) != 1:
             known = ", ".join(_label(each.queue) for each in chosen or changes)
-            raise BadRequest(f"--queue {queue} does not name one queue of {topic}", advice=f"choose from {known}")
+            raise BadRequest(
+                f"--queue {queue} does not match exactly one queue of {topic}", advice=f"choose from {known}"
+            )
         return {each.queue: _Move(each.current, position if isinstance(position, int) else each.new) for each in chosen}
 
     moves = call(namesrv, preview)
     if not dry_run:
         if not yes:
-            confirm_on_cluster(f"Move {group} in {topic}", f"{group} would {_effect(moves.values())}.")
+            confirm_on_cluster(f"Reset the offsets of {group} in {topic}", f"{group} would {_effect(moves.values())}.")
         only = None if queue is None else next(iter(moves))
         done = call(namesrv, lambda admin: admin.reset(group, topic, to=position, queue=only))
         moves = {each: _Move(moves[each].old if each in moves else None, new) for each, new in done.items()}
@@ -336,19 +339,21 @@ def _label(queue: Queue) -> str:
 
 
 def _spellings(queue: Queue) -> tuple[str, ...]:
-    """What `--queue` accepts for a queue: its number, or its name as in a table or in JSON."""
+    """Return the values of `--queue` that select a queue: its id, or its name as shown in tables or JSON."""
     return f"{queue.id}", _label(queue), f"{queue.group}:{queue.id}"
 
 
 def _effect(moves: Collection[_Move]) -> str:
     steps = [each.new - each.old for each in moves if each.old is not None]
     if moves and not steps:
-        return "start reading this topic, which it has not read so far"
+        return "start reading this topic for the first time"
     back, forward = -sum(step for step in steps if step < 0), sum(step for step in steps if step > 0)
-    effects = [f"replay {count(back, 'message')}"] * bool(back) + [f"skip {count(forward, 'message')}"] * bool(forward)
+    effects = [f"replay {plural(back, 'message')}"] * bool(back) + [f"skip {plural(forward, 'message')}"] * bool(
+        forward
+    )
     if unread := len(moves) - len(steps):
-        effects.append(f"get its first offset in {count(unread, 'queue')}")
-    return " and ".join(effects) or "stay where it is"
+        effects.append(f"start reading {plural(unread, 'queue')} for the first time")
+    return " and ".join(effects) or "keep its current offsets"
 
 
 @command.command()
@@ -382,7 +387,7 @@ def clone(source: str, destination: str, yes: bool, **options: Any) -> None:
 
 @command.command()
 @_group
-@click.option("--at", required=True, metavar="TIME", help="As in 2031-05-01T12:00, or 90m for that long ago.")
+@click.option("--at", required=True, metavar="TIME", help="A time such as 2031-05-01T12:00, or 90m (ago).")
 @click.option("--into", metavar="GROUP", help="Also start this new consumer group at those offsets.")
 @click.option("-t", "--topic", "topics", multiple=True, help="Only this topic. Repeatable.")
 @common_options
@@ -398,7 +403,7 @@ def history(into: str | None, **options: Any) -> None:
 
 @command.command()
 @_group
-@click.option("--keep-offsets", is_flag=True, help="Keep its offsets, for a later group of the same name.")
+@click.option("--keep-offsets", is_flag=True, help="Keep the offsets for a future group of the same name.")
 @yes_option
 @common_options
 def delete(group: str, keep_offsets: bool, yes: bool, namesrv: str, as_json: bool) -> None:
@@ -407,9 +412,9 @@ def delete(group: str, keep_offsets: bool, yes: bool, namesrv: str, as_json: boo
     async def at_stake(admin: Admin) -> list[str]:
         await admin.group_info(group)
         lag, dead = await admin.lag(group), sum(each.total for each in await admin.dead_letter_queues(group))
-        lines = [f"{group} has a lag of {count(lag.messages, 'message')}, and {count(dead, 'dead letter')}."]
+        lines = [f"{group} has a lag of {plural(lag.messages, 'message')}, and {plural(dead, 'dead letter')}."]
         if connected := len({each.client_id for each in (await admin.group_members(group)).members}):
-            lines.append(f"It has {count(connected, 'connected member')}, which may create it again.")
+            lines.append(f"It has {plural(connected, 'connected member')}, which may recreate it.")
         return lines
 
     if not yes:

@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from trimq.admin.plural import plural
 from trimq.cli import OrderedGroup
-from trimq.cli.nouns.common import ago, body_preview, call, common_options, confirm_on_cluster, count, invoke
+from trimq.cli.nouns.common import ago, body_preview, call, common_options, confirm_on_cluster, invoke
 from trimq.cli.output import echo, print_json, print_table, read_time, yes_option
 
 if TYPE_CHECKING:
@@ -22,13 +23,13 @@ _topic: Callable[[Any], Any] = click.option(
     "-t", "--topic", default="", help="The message's topic. Required, unless ID is an offset id."
 )
 _since: Callable[[Any], Any] = click.option(
-    "--since", metavar="TIME", help="Stored at or after this time: 2031-05-01T12:00, or 2h (ago)."
+    "--since", metavar="TIME", help="Only messages stored at or after this time: 2031-05-01T12:00, or 2h (ago)."
 )
 
 
 @click.group("message", cls=OrderedGroup)
 def command() -> None:
-    """Stored messages: find and inspect them, without consuming them.
+    """Find and inspect stored messages without consuming them.
 
     To send or follow messages, see `trimq send` and `trimq consume`.
     """
@@ -50,12 +51,12 @@ def _print(messages: Sequence[Received], as_json: bool) -> None:
 @click.argument("topic")
 @click.option("--contains", default="", metavar="TEXT", help="Only messages whose body contains this text.")
 @_since
-@click.option("--limit", type=click.IntRange(1), default=20, metavar="N", help="At most N.  [default: 20]")
+@click.option("--limit", type=click.IntRange(1), default=20, metavar="N", help="Show at most N.  [default: 20]")
 @common_options
 def list_messages(topic: str, contains: str, since: str | None, limit: int, namesrv: str, as_json: bool) -> None:
     """List a topic's newest messages, or search their bodies.
 
-    The newest come first; with --since, the oldest.
+    Messages are sorted newest first, or oldest first with --since.
     """
     start = None if since is None else read_time(since, "--since")
     text = contains.encode("utf-8", "surrogateescape")
@@ -78,11 +79,11 @@ def list_messages(topic: str, contains: str, since: str | None, limit: int, name
 @click.argument("topic")
 @click.argument("key")
 @_since
-@click.option("--until", metavar="TIME", help="Stored up to this time.")
-@click.option("--limit", type=click.IntRange(1, 64), default=64, metavar="N", help="At most N.  [default: 64]")
+@click.option("--until", metavar="TIME", help="Only messages stored up to this time.")
+@click.option("--limit", type=click.IntRange(1, 64), default=64, metavar="N", help="Show at most N.  [default: 64]")
 @common_options
 def search(topic: str, key: str, since: str | None, until: str | None, limit: int, namesrv: str, as_json: bool) -> None:
-    """Find messages by key or id, the newest first.
+    """Find messages by key or id, newest first.
 
     This uses an index. To search bodies, use `trimq message list --contains`.
     """
@@ -115,10 +116,12 @@ def track(**options: Any) -> None:
 
 @command.command()
 @_id
-@click.option("--trace-topic", default="RMQ_SYS_TRACE_TOPIC", show_default=True, help="Where clients write traces.")
+@click.option(
+    "--trace-topic", default="RMQ_SYS_TRACE_TOPIC", show_default=True, help="Topic that clients write traces to."
+)
 @common_options
 def trace(**options: Any) -> None:
-    """Show who sent and received a message, and how long it took.
+    """Show a message's trace: sends, deliveries and latencies.
 
     ID may also be a key. Only clients that have tracing enabled appear.
     """
@@ -130,7 +133,12 @@ def trace(**options: Any) -> None:
 @command.command()
 @click.argument("topic", required=False)
 @click.option(
-    "--limit", "count", type=click.IntRange(1, 100_000), default=100, metavar="N", help="At most N.  [default: 100]"
+    "--limit",
+    "count",
+    type=click.IntRange(1, 100_000),
+    default=100,
+    metavar="N",
+    help="Show at most N.  [default: 100]",
 )
 @common_options
 def delayed(**options: Any) -> None:
@@ -146,12 +154,12 @@ def delayed(**options: Any) -> None:
 @yes_option
 @common_options
 def cancel(topic: str, ids: tuple[str, ...], yes: bool, **options: Any) -> None:
-    """Cancel delayed messages, so that they are never delivered.
+    """Cancel delayed messages so that they are never delivered.
 
-    The exit status is 1 if any of them was not waiting.
+    Exits with status 1 if any was not pending.
     """
     from trimq.cli.admin import message
 
     if not yes:
-        confirm_on_cluster(f"Cancel {count(len(set(ids)), 'delayed message')} of {topic}")
+        confirm_on_cluster(f"Cancel {plural(len(set(ids)), 'delayed message')} of {topic}")
     invoke(message.timer_cancel, topic=topic, ids=ids, **options)

@@ -25,7 +25,7 @@ def command() -> None:
 @click.argument("topic", required=False)
 @common_options
 def list_schedules(**options: Any) -> None:
-    """List schedules, and when each is due next."""
+    """List schedules and their next due times."""
     from trimq.cli.admin.message import schedule_list
 
     invoke(schedule_list, **options)
@@ -34,13 +34,13 @@ def list_schedules(**options: Any) -> None:
 @command.command()
 @click.argument("topic")
 @click.argument("name")
-@click.option("--cron", required=True, help="[Second] minute hour day month weekday, as in '30 6 * * MON-FRI'.")
-@click.option("--body", required=True, help="The message's body.")
-@click.option("--tag", help="The message's tag.")
-@click.option("--zone", default="UTC", show_default=True, help="Time zone, as in Europe/Berlin.")
+@click.option("--cron", required=True, help="[second] minute hour day month weekday, such as '30 6 * * MON-FRI'.")
+@click.option("--body", required=True, help="Message body.")
+@click.option("--tag", help="Message tag.")
+@click.option("--zone", default="UTC", show_default=True, help="Time zone, such as Europe/Berlin.")
 @common_options
 def create(**options: Any) -> None:
-    """Create a schedule, or replace the one with this name."""
+    """Create or replace a schedule."""
     from trimq.cli.admin.message import schedule_set
 
     invoke(schedule_set, **options)
@@ -56,5 +56,5 @@ def delete(topic: str, name: str, yes: bool, **options: Any) -> None:
     from trimq.cli.admin.message import schedule_cancel
 
     if not yes:
-        confirm_on_cluster(f"Delete the schedule {name} of {topic}")
+        confirm_on_cluster(f"Delete schedule {name} of {topic}")
     invoke(schedule_cancel, topic=topic, name=name, **options)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from trimq.admin.plural import plural
 from trimq.cli import OrderedGroup
 from trimq.cli.nouns.common import (
     ago,
@@ -15,16 +16,14 @@ from trimq.cli.nouns.common import (
     call,
     common_options,
     confirm_on_cluster,
-    count,
     dry_run_option,
     invoke,
     plan_and_apply,
-    queue_label,
     report,
     restriction,
     visible,
 )
-from trimq.cli.output import echo, fail, print_fields, print_json, print_table, read_time, yes_option
+from trimq.cli.output import echo, fail, print_fields, print_json, print_table, queue_label, read_time, yes_option
 from trimq.errors import BadRequest
 
 if TYPE_CHECKING:
@@ -37,9 +36,11 @@ __all__ = ["command"]
 PERMISSIONS = {"read-write": 6, "read": 4, "write": 2}
 
 _topic: Callable[[Any], Any] = click.argument("topic")
-_age: Callable[[Any], Any] = click.option("--age", metavar="DURATION", help="Delete messages at this age, as in 2d.")
+_age: Callable[[Any], Any] = click.option(
+    "--age", metavar="DURATION", help="Delete messages older than this, such as 2d."
+)
 _queue_size: Callable[[Any], Any] = click.option(
-    "--queue-size", metavar="SIZE", help="Delete the oldest messages of a queue that exceeds this size, as in 500MiB."
+    "--queue-size", metavar="SIZE", help="Delete the oldest messages of a queue that exceeds this size, such as 500MiB."
 )
 
 
@@ -74,7 +75,7 @@ def list_topics(system: bool, namesrv: str, as_json: bool) -> None:
 
     async def read(admin: Admin) -> list[tuple[TopicInfo, int]]:
         topics = await visible(admin, await admin.list_topics(system=system), "topics")
-        if await restriction(admin):  # it cannot request the totals
+        if await restriction(admin):  # a restricted account cannot request the totals
             return [(each, sum(queue.messages for queue in await admin.topic_queues(each.name))) for each in topics]
         totals = await admin.topic_totals()
         return [(each, totals[each.name].messages if each.name in totals else 0) for each in topics]
@@ -129,7 +130,7 @@ def show(topic: str, namesrv: str, as_json: bool) -> None:
     if lags:
         print_table(["consumer group", "lag"], lags.items())
     else:
-        echo("no consumer group reads it")
+        echo("no consumer groups read this topic")
 
 
 @command.command()
@@ -138,12 +139,14 @@ def show(topic: str, namesrv: str, as_json: bool) -> None:
     "-q", "--queues", type=click.IntRange(1), default=8, metavar="N", help="Queues in each replica group.  [default: 8]"
 )
 @click.option("--compacted", is_flag=True, help="Keep the latest message of each key forever.")
-@click.option("--priority", is_flag=True, help="Pop consumers get higher priorities first. Each queue is one priority.")
-@click.option("--lite", is_flag=True, help="Make it the parent of lite topics: many ordered channels.")
+@click.option(
+    "--priority", is_flag=True, help="Deliver higher priorities first to pop consumers. Each queue is one priority."
+)
+@click.option("--lite", is_flag=True, help="Make it a parent of lite topics (many ordered channels).")
 @_age
 @_queue_size
 @broker_option
-@click.option("--if-missing", is_flag=True, help="Do nothing, and succeed, if the topic exists.")
+@click.option("--if-missing", is_flag=True, help="Succeed without changes if the topic exists.")
 @common_options
 def create(
     topic: str,
@@ -166,12 +169,12 @@ def create(
     from trimq.wire.body.topic_config import CLEANUP_POLICY, COMPACTION, KEEP_BYTES, KEEP_TIME
 
     if priority and lite:
-        fail("a topic has either priorities or lite topics", 2)
+        fail("--priority cannot be combined with --lite", 2)
     kind = "PRIORITY" if priority else "LITE" if lite else None
     settings = {CLEANUP_POLICY: COMPACTION if compacted else None, "message.type": kind}
     settings |= {KEEP_TIME: age, KEEP_BYTES: queue_size}
     if any("," in (value or "") for value in settings.values()):
-        fail("--age and --queue-size take a number with its unit, as in 2d or 1.5GiB", 2)
+        fail("--age and --queue-size require a number with a unit, such as 2d or 1.5GiB", 2)
     attributes = ",".join(f"+{name}={value}" for name, value in settings.items() if value not in (None, "off"))
 
     async def put(admin: Admin) -> list[Outcome]:
@@ -181,12 +184,12 @@ def create(
             if if_missing:
                 return []
             lacking = "" if broker else ", ".join(name for name in known if name not in holders)
-            advice = f"--broker adds it to {lacking}" if lacking else "trimq topic update changes it"
+            advice = f"use --broker to add it to {lacking}" if lacking else "change it with trimq topic update"
             raise BadRequest(f"topic {topic} already exists in {', '.join(holders)}", advice=advice)
         if holders and (info := await admin.topic_info(topic)).logical_queues:
-            raise BadRequest(f"{topic} has logical queues", advice="trimq topic spread moves them")
+            raise BadRequest(f"{topic} has logical queues", advice="move them with trimq topic spread")
         if holders and info.compacted:
-            raise BadRequest(f"{topic} is compacted, and its keys must not move from {', '.join(holders)}")
+            raise BadRequest(f"topic {topic} is compacted, so its keys cannot move out of {', '.join(holders)}")
         active = [] if broker else await not_drained(admin.session, known)
         outcomes: list[Outcome] = []
         for name in active if 0 < len(active) < len(known) else [broker]:
@@ -197,16 +200,18 @@ def create(
 
     outcomes = call(namesrv, put)
     if outcomes or as_json:
-        report(f"created topic {topic} with {count(queues, 'queue')}{' each' * (len(outcomes) > 1)}", outcomes, as_json)
+        report(
+            f"created topic {topic} with {plural(queues, 'queue')}{' each' * (len(outcomes) > 1)}", outcomes, as_json
+        )
     else:
-        echo(f"topic {topic} already exists, and is unchanged")
+        echo(f"topic {topic} already exists, nothing was changed")
 
 
 @command.command()
 @_topic
 @click.option("-q", "--queues", type=click.IntRange(1), metavar="N", help="Queues in each replica group.")
 @click.option("--write-queues", type=click.IntRange(1), metavar="N", help="Send to the first N queues only.")
-@click.option("--permission", type=click.Choice(list(PERMISSIONS)), help="What clients may do with it.")
+@click.option("--permission", type=click.Choice(list(PERMISSIONS)), help="Allow clients to read, write or both.")
 @broker_option
 @common_options
 def update(
@@ -220,11 +225,11 @@ def update(
 ) -> None:
     """Change a topic's number of queues or its permission.
 
-    A different number of queues maps order keys to different queues. To remove queues that have unread messages, lower
-    --write-queues first, and --queues once consumers have emptied them.
+    Changing the number of queues maps order keys to different queues. To remove queues that have unread messages, lower
+    --write-queues first, then lower --queues once consumers have drained them.
     """
     if queues is None and write_queues is None and permission is None:
-        raise click.UsageError("nothing to change: give --queues, --write-queues or --permission")
+        raise click.UsageError("nothing to change: pass --queues, --write-queues or --permission")
     perm = None if permission is None else PERMISSIONS[permission]
 
     async def change(admin: Admin) -> list[Outcome]:
@@ -246,8 +251,8 @@ def retention(
 ) -> None:
     """Show or set how long a topic keeps messages.
 
-    Messages over a limit are deleted, read or not. The value `off` removes a limit. The broker's fileReservedTime
-    applies in any case.
+    Messages over a limit are deleted, whether or not they were consumed. The value `off` removes a limit. The broker's
+    fileReservedTime always applies.
     """
     if age is None and queue_size is None:
         from trimq.cli.admin.topic import topic_retention
@@ -255,10 +260,10 @@ def retention(
         invoke(topic_retention, topic=topic, broker=broker, namesrv=namesrv, as_json=as_json)
         return
     if not yes and {age, queue_size} - {None, "off"}:
-        warning = "Messages over the limit will be deleted, read or not."
-        confirm_on_cluster(f"Limit topic {topic}", *_at_stake(namesrv, topic, broker), warning)
+        warning = "Messages over the limit will be deleted, whether or not they were consumed."
+        confirm_on_cluster(f"Set the retention of topic {topic}", *_at_stake(namesrv, topic, broker), warning)
     outcomes = call(namesrv, lambda admin: admin.set_retention(topic, age=age, queue_size=queue_size, broker=broker))
-    words = {"reserve.time": "age", "reserve.bytes": "queue size"}  # as the options, not as the stored attributes
+    words = {"reserve.time": "age", "reserve.bytes": "queue size"}  # use the option names
     outcomes = [replace(it, changes={words.get(key, key): pair for key, pair in it.changes.items()}) for it in outcomes]
     report(f"set the retention of {topic}", outcomes, as_json)
 
@@ -269,7 +274,7 @@ def _at_stake(namesrv: str, topic: str, broker: str | None) -> Sequence[str]:
         messages = sum(each.messages for each in await admin.topic_queues(topic, broker=broker))
         readers = await admin.topic_readers(topic, broker=broker)
         return [
-            f"{topic} has {count(messages, 'message')}{f' in {broker}' if broker else ''}.",
+            f"{topic} has {plural(messages, 'message')}{f' in {broker}' if broker else ''}.",
             f"Consumer groups that read it: {', '.join(readers) or 'none'}.",
         ]
 
@@ -312,10 +317,19 @@ def delete(topic: str, broker: str | None, yes: bool, namesrv: str, as_json: boo
 @command.command()
 @_topic
 @click.option(
-    "-q", "--queues", type=click.IntRange(1), metavar="N", help="Create it with N queues in all, or add some."
+    "-q",
+    "--queues",
+    type=click.IntRange(1),
+    metavar="N",
+    help="Total number of queues, to create the topic or add queues.",
 )
-@click.option("--on", multiple=True, metavar="BROKER", help="Repeatable.  [default: all but drained replica groups]")
-@click.option("-c", "--cluster", help="Needed if the name server has several clusters.")
+@click.option(
+    "--on",
+    multiple=True,
+    metavar="BROKER",
+    help="Replica group to use. Repeatable.  [default: all that are not drained]",
+)
+@click.option("-c", "--cluster", help="Cluster name. Required if the name server has several clusters.")
 @dry_run_option
 @yes_option
 @common_options
@@ -332,7 +346,7 @@ def spread(topic: str, on: tuple[str, ...], **options: Any) -> None:
 @command.command()
 @_topic
 @click.argument("queue", type=click.IntRange(0))
-@click.option("--to", required=True, metavar="BROKER", help="The replica group that gets it.")
+@click.option("--to", required=True, metavar="BROKER", help="Destination replica group.")
 @dry_run_option
 @yes_option
 @common_options
