@@ -266,6 +266,7 @@ class BrokerAdmin(AdminBase):
         """Delete expired log segments now.
 
         On Apache RocketMQ brokers, "queues" deletes the files of expired queues, and "topics" those of deleted topics.
+        On trimq brokers, "queues" drops the expired mapping items of logical queues.
         """
 
         async def clean(target: str) -> str:

@@ -169,7 +169,7 @@ command = _Admin(
                 "trimq.cli.admin.broker:delete_expired", "Delete expired log segments now."
             ),
             "cleanExpiredCQ": CommandEntry(
-                "trimq.cli.admin.broker:clean_queues", "Delete expired queue files (RocketMQ only)."
+                "trimq.cli.admin.broker:clean_queues", "Delete expired queue files and mapping items."
             ),
             "cleanUnusedTopic": CommandEntry(
                 "trimq.cli.admin.broker:clean_topics", "Delete files of unused topics (RocketMQ only)."
