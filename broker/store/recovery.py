@@ -10,8 +10,7 @@ this replica votes (Alagappan et al., "Protocol-Aware Recovery", FAST'18). So th
     zeros or end of file, no clean mark, at or above the marks' floor       CRASH   continue
     a bad record, no proof that it was ever synced, bytes look partial      TORN    truncate there
     the same, but the bytes do not look partial                             SUSPECT truncate; no vote until caught up
-    a bad record with proof; an end below a mark; a segment that is missing DAMAGED truncate nothing; fetch from peers
-    or belongs to another log
+    a bad record with proof, an end below a mark, missing or wrong segment  DAMAGED truncate nothing; fetch from peers
     ======================================================================= ======= ===================================
 
 Any of the following is **proof that a record was once synced**:
