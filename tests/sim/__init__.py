@@ -1,9 +1,11 @@
-"""Deterministic simulation: whole clusters in one thread, on a seed, in virtual time (docs/simulation.md).
+"""Deterministic simulation of whole clusters in one thread, from a seed, in virtual time (docs/simulation.md).
 
-The reusable part is `trimq.sim`: Trio made repeatable, network, disks, machines. Here is what breaks it and judges it:
+`trimq.sim` is the reusable part: a deterministic Trio with a simulated network, disks and machines. This package adds
+fault injection and checkers:
 
-- `plan.py` what a seed draws, `world.py` a plan's cluster, `nemesis.py` faults, `workload.py` clients;
-- `history.py` what they saw, and the verdict; `oracle.py` what must hold inside the replicas;
-- `run.py` one seed, `campaign.py` many and the ledger, `shrink.py` failing runs made smaller;
-- `planted.py` bugs that must be found.
+- `plan.py` draws a run's parameters from its seed, and `world.py` builds its cluster.
+- `nemesis.py` injects faults while `workload.py` and `features/` run the clients.
+- `history.py` checks what the clients observed, and `oracle.py` checks invariants inside the replicas.
+- `run.py` runs one seed, `campaign.py` runs many, and `shrink.py` minimizes a failing run.
+- `planted.py` has deliberate bugs that the checkers must find.
 """

@@ -1,13 +1,13 @@
-"""`python -m tests.sim`: run seeds, end with one ledger line; or look for the planted bugs.
+"""`python -m tests.sim`: run seeds and print a summary line, or search for the planted bugs.
 
     python -m tests.sim --seeds 2000 --hours 12 --jobs 2
-    python -m tests.sim --ci NAME            the fixed seeds, and new ones drawn from NAME (a commit, a date)
-    python -m tests.sim --planted            the table of planted bugs and the seeds that found them
+    python -m tests.sim --ci NAME            fixed seeds, and new ones derived from NAME (a commit, a date)
+    python -m tests.sim --planted            a table of the planted bugs and the seeds needed to find them
     python -m tests.sim --seeds 1 --first-seed 17 --verbose
-    python -m tests.sim --seeds 1 --first-seed 17 --change "faults=('kill',)"     what shrinking prints
+    python -m tests.sim --seeds 1 --first-seed 17 --change "faults=('kill',)"     a shrunk run
 
-Exit status 0 only without a violation, and with every state reached that has to be; each violation is shrunk and
-prints the command that repeats it.
+The exit status is 0 if there was no violation and every required state was reached. A command that reproduces it is
+printed for each failing seed, and the first few are shrunk.
 """
 
 from __future__ import annotations
@@ -35,9 +35,9 @@ CI_FIXED_SEEDS = 12
 CI_NEW_SEEDS = 12
 CI_FAULT_S = 8.0
 MOVES_FAULT_S = 8.0
-"""Shorter, since every run with moves has several groups and so costs more."""
+"""Shorter than the default, because a run with moves has several replica groups and costs more."""
 SHRUNK_MAX = 3
-"""So many failing seeds are made smaller; the others are only named."""
+"""Maximum number of failing seeds to shrink. The rest are only listed."""
 
 
 def main() -> int:
@@ -86,7 +86,7 @@ def main() -> int:
 
 
 def _load(requested: argparse.Namespace) -> tuple[Callable[[Plan], Plan] | None, tuple[str, ...]]:
-    """The load that replaces the drawn one, and the states to report for it."""
+    """Return the function that replaces a plan's workload, if any, and the states to report for it."""
     if requested.moves:
         return with_moves, (*Compaction.states, *Moves.states)
     if requested.compaction:
@@ -97,7 +97,7 @@ def _load(requested: argparse.Namespace) -> tuple[Callable[[Plan], Plan] | None,
 
 
 def _ci(name: str, jobs: int) -> int:
-    """Old seeds, so that what worked still does, and new ones each time, so that the suite goes on searching."""
+    """Run fixed seeds to catch regressions, and new seeds so that each CI run explores more."""
     new = zlib.crc32(name.encode()) % 1_000_000 + 1_000_000
     print(f"fixed seeds 0 to {CI_FIXED_SEEDS - 1}, new ones from {new} (drawn from {name!r})", flush=True)
     status = 0
@@ -110,7 +110,7 @@ def _ci(name: str, jobs: int) -> int:
 
 
 def _single(plans: list[Plan], states: tuple[str, ...], jobs: int, *, verbose: bool) -> int:
-    """Runs with a trace or a changed plan: no campaign, no ledger, but the digests, and the sums of `states`."""
+    """Run traced or modified plans outside a campaign. Print their digests and the totals of `states`."""
     reached: Counter[str] = Counter()
     failed = []
     with multiprocessing.get_context("spawn").Pool(jobs) if jobs > 1 and not verbose else nullcontext() as pool:
@@ -162,7 +162,7 @@ def _explain(campaign: Campaign, fault_s: float, *, shrinks: bool) -> None:
 
 
 def _command(plan: Plan) -> str:
-    """The one line that repeats a run."""
+    """Return the command line that reproduces a run."""
     length = "" if plan.fault_s == FAULT_S else f" --fault-seconds {plan.fault_s!r}"
     changes = "".join(f' --change "{name}={value!r}"' for name, value in changes_of(plan).items())
     return f"python -m tests.sim --seeds 1 --first-seed {plan.seed}{length}{changes} --verbose"

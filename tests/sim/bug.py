@@ -1,4 +1,4 @@
-"""A planted bug: what is wrong, and how to look for it."""
+"""The definition of a planted bug, and the search for a seed that exposes it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ SEEDS_MAX = 500
 
 @dataclass(frozen=True, slots=True)
 class Bug:
-    """What is wrong, and a plan that gives it a chance to show."""
+    """A deliberate bug, with the faults and plan changes that are likely to trigger it."""
 
     name: str
     faults: tuple[str, ...]
@@ -29,7 +29,7 @@ class Bug:
     change: Callable[[Plan], Plan] = lambda plan: plan
     fault_s: float = 5.0
     feature: str = ""
-    """The one that it is a bug of; it is the only one in the load then."""
+    """The feature that has the bug. If set, the workload includes no other feature."""
 
     def plan(self, seed: int) -> Plan:
         drawn = draw_plan(seed, fault_s=self.fault_s, faults=self.faults)
@@ -42,7 +42,7 @@ class Bug:
 
 
 def find(bug: Bug, seeds: int = SEEDS_MAX) -> tuple[int, str]:
-    """(seeds used, first violation); the text is empty when none of the seeds found it."""
+    """Return the number of seeds tried and the first violation, which is empty if no seed exposed the bug."""
     for seed in range(seeds):
         violations = bug.run(seed).violations
         if violations:
@@ -52,7 +52,7 @@ def find(bug: Bug, seeds: int = SEEDS_MAX) -> tuple[int, str]:
 
 @contextmanager
 def replaced(owner: Any, name: str, make: Callable[[Any], Any]) -> Iterator[None]:
-    """`owner.name` is `make(original)` within the block."""
+    """Replace `owner.name` with `make(original)` within the block."""
     original = vars(owner)[name]
     setattr(owner, name, make(original))
     try:

@@ -1,10 +1,10 @@
-"""Many seeds, in one process or several, and the ledger line that adds them up.
+"""Run many seeds, in one process or several, and summarize them in a ledger line.
 
     ledger commit=<id> seeds=N hours=H kills=K states=reached/known violations=0 digest=<hex>
 
-`hours` is simulated time of the cluster. The digest covers every seed's trace in the order of the seeds: equal seeds
-and an equal commit give an equal digest, in any process, with any number of jobs. Workers get one seed at a time and
-keep nothing from one to the next.
+`hours` is the cluster's simulated time. The digest covers the traces of all seeds in seed order, so the same seeds and
+commit give the same digest in any process and with any number of jobs. Workers receive one seed at a time and keep no
+state between seeds.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ __all__ = ["ENOUGH_SEEDS", "FAULT_S", "MUST_BE_REACHED", "Campaign", "commit_id"
 
 FAULT_S = 14.0
 ENOUGH_SEEDS = 50
-"""From so many seeds on, a state that was never reached is a finding as well ..."""
+"""With at least this many seeds, a required state that was never reached counts as a violation."""
 FEATURES_FROM_SEEDS = 200
-"""... a state of one of the features, of which a seed has one or two ..."""
+"""The same threshold for the states of features. It is higher because a seed has at most two features."""
 RARE_FROM_SEEDS = 1000
-"""... and from so many on also a rare one."""
+"""The same threshold for rare states."""
 
 MUST_BE_REACHED = (
     "elected",
@@ -75,7 +75,7 @@ MUST_BE_REACHED = (
     "segments removed",
     "states compared",
 )
-"""States that a campaign must reach somewhere."""
+"""States that a campaign must reach at least once."""
 RARE = (
     "recovered: torn",
     "damaged",
@@ -94,7 +94,7 @@ RARE = (
 
 @dataclass(slots=True)
 class Campaign:
-    """What many seeds showed together."""
+    """The combined results of many seeds."""
 
     seeds: int = 0
     seconds: float = 0.0
@@ -134,7 +134,7 @@ class _Done:
 
 
 def without_history(plan: Plan) -> Result:
-    """A run in a worker: its history is large, and nobody asks."""
+    """Run a plan in a worker and drop its history, which is large and not used by the parent."""
     result = simulate(plan)
     result.history = None
     return result
@@ -147,7 +147,7 @@ def _one(seed: int, fault_s: float) -> _Done:
 
 
 def _results(jobs: int, seeds: Iterator[int], fault_s: float) -> Iterator[_Done]:
-    """In the order of the seeds, however many run at once."""
+    """Yield the results in seed order, regardless of the number of jobs."""
     if jobs == 1:
         for seed in seeds:
             yield _one(seed, fault_s)
@@ -172,7 +172,7 @@ def run_campaign(
     jobs: int = 1,
     notify: Callable[[Result], None],
 ) -> Campaign:
-    """At least `seeds` seeds and at least `hours` simulated hours. `notify` gets each result, in the order of seeds."""
+    """Run at least `seeds` seeds and `hours` simulated hours, and pass each result to `notify` in seed order."""
     campaign, digest = Campaign(), hashlib.sha256()
     wanted = itertools.count(first_seed) if hours > 0 else iter(range(first_seed, first_seed + seeds))
     for done in _results(jobs, wanted, fault_s):
@@ -199,7 +199,7 @@ def run_campaign(
 
 
 def commit_id() -> str:
-    """Of the working tree; with a plus when it has changes."""
+    """Return the commit id of the working tree, with a `+` if it has uncommitted changes."""
     try:
         done = subprocess.run(
             ["git", "describe", "--always", "--abbrev=12", "--dirty=+", "--exclude=*"],

@@ -1,16 +1,17 @@
-"""Master-slave under faults, from one seed: whole brokers and a name server in one deterministic run.
+"""Deterministic simulation of master-slave replication under faults, with whole brokers and a name server.
 
-`python -m tests.sim.ha_world --seeds 50` prints a line per strategy and what was reached; exit status 1: a violation.
+`python -m tests.sim.ha_world --seeds 50` prints the states reached for each strategy, and exits with status 1 on a
+violation.
 
-Faults: process crashes, power cuts, links cut and healed. Between them an operator promotes, sometimes by force where
-nothing else is left (only under `async`), and moves the group to another strategy. What is checked afterwards, all
-healed and one master found:
+The faults are process crashes, power loss and network partitions. Between them an operator promotes replicas (sometimes
+by force, but only under `async`) and switches the group to another strategy. After healing, with one master, the run
+checks that:
 
-- replicas hold the same messages at the same offsets, each sent message at most once, none that nobody sent;
-- `sync` with SYNC_FLUSH: everything acknowledged (code 0) is there, whatever happened;
-- `async`: the same, unless a promotion was forced; then at most what was acknowledged since the replica that was made
-  master had last been in sync is missing;
-- after healing a fresh message is acknowledged in full.
+- all replicas hold the same messages at the same offsets, with no duplicates and none that was never sent;
+- under `sync` with SYNC_FLUSH, every acknowledged message (code 0) is stored, whatever the faults;
+- under `async` the same holds unless a promotion was forced, which may lose the messages acknowledged since the
+  promoted replica was last in sync;
+- a new message is acknowledged with code 0.
 """
 
 from __future__ import annotations
@@ -48,12 +49,12 @@ class Run:
     seed: int
     strategy: Strategy
     sent: dict[bytes, bool] = field(default_factory=dict)
-    """Body to whether it was acknowledged."""
+    """Whether each body was acknowledged."""
     reached: Counter[str] = field(default_factory=Counter)
     violations: list[str] = field(default_factory=list)
     forced: bool = False
     takeovers: int = 0
-    """Instead of random faults: so often the master is cut off, dies, is replaced and comes back."""
+    """If nonzero, replaces random faults with this many rounds of isolating, killing and replacing the master."""
 
     def __post_init__(self) -> None:
         self.rng = random.Random(f"ha/{self.strategy.value}/{self.seed}")
@@ -123,7 +124,7 @@ class Run:
         self.reached[choice] += 1
 
     async def _take_over(self, cluster: Cluster) -> None:
-        """The master is cut off while producers send to it, then it dies, and another one is made the master."""
+        """Partition the master from its slaves while producers send to it, kill it, and promote a slave."""
         master = cluster.leader()
         if master is None:
             return
@@ -141,7 +142,7 @@ class Run:
             await self._promote(others[0], force=True)
 
     async def _lag(self, cluster: Cluster) -> None:
-        """A slave is cut off while the others go on, then the master dies: first the one that lags is asked to lead."""
+        """Partition one slave until it lags, kill the master, and try to promote the lagging slave first."""
         master = cluster.leader()
         slaves = [node for node in cluster.nodes if node is not master and node.broker is not None]
         if master is None or len(slaves) < 2:
@@ -159,7 +160,7 @@ class Run:
                 return
 
     async def _die_writing(self, cluster: Cluster) -> None:
-        """The master dies while its own writes hang: its slaves hold what it does not. Then it comes back."""
+        """Kill the master while its writes hang, so that its slaves have entries that it lacks, then restart it."""
         master = cluster.leader()
         if master is None:
             return
@@ -185,7 +186,7 @@ class Run:
             except PromotionRefused:
                 self.reached["promotion refused"] += 1
                 return False
-            except Exception as error:  # the replica is being opened anew
+            except Exception as error:  # the replica is being reopened
                 self.reached[type(error).__name__] += 1
                 return False
             self.reached["forced" if force else "promoted"] += 1
@@ -193,7 +194,7 @@ class Run:
         return False
 
     async def _move(self, cluster: Cluster) -> None:
-        """There and back, so that the strategy under test has the longer share."""
+        """Switch to Raft and straight back, so that most of the run uses the strategy under test."""
         for strategy in ("raft", self.strategy.value):
             master = cluster.leader()
             found = replicator(master) if master is not None else None
@@ -203,7 +204,7 @@ class Run:
                 try:
                     await found.set_strategy(strategy)
                     self.reached[f"moved to {strategy}"] += 1
-                except Exception as error:  # refused, or leadership went: that is no violation
+                except Exception as error:  # a refusal or lost leadership is not a violation
                     self.reached[type(error).__name__] += 1
 
     async def _heal(self, cluster: Cluster) -> None:
@@ -233,7 +234,7 @@ class Run:
             except Exception as error:
                 self.reached[type(error).__name__] += 1
 
-    # the verdict
+    # validation
 
     async def _validate(self, cluster: Cluster) -> None:
         if self.violations:
@@ -269,7 +270,7 @@ class Run:
 
 
 def replicator(node: Node) -> RaftReplicator | None:
-    """The replica's, while it runs."""
+    """Return the node's replicator, or None if its replica is not running."""
     if node.broker is None or not node.broker.replicas:
         return None
     found = node.replica().replicator
@@ -278,7 +279,7 @@ def replicator(node: Node) -> RaftReplicator | None:
 
 
 def simulate(seed: int, strategy: Strategy, *, takeovers: int = 0) -> Run:
-    """One run, to its verdict."""
+    """Run and validate one seed."""
     run = Run(seed, strategy, takeovers=takeovers)
     try:
         run_deterministic(run.run, seed)

@@ -1,15 +1,18 @@
-"""What the clients of a simulation saw, and the verdict over it.
+"""The history of what the simulated clients observed, and its checker.
 
-It is the drill's history (`trimq.testing.drill.load`) with more witnesses: where an acknowledged message was said to
-stand, what every reader saw at any time, the queue ends that were told, and where each replica's queues begin now
-(retention removes what is old: a message below the beginning is expired, not lost).
+This extends the drill's history (`trimq.testing.drill.load`) with the offset of each acknowledgement, everything that
+any reader saw, the reported queue ends, and the first offset of each replica's queues. A message below the first offset
+was removed by retention and is not counted as lost.
 
-A send has three outcomes, and UNKNOWN is neither of the others: such a message may be there, once, or never.
+A send succeeds, fails or has an UNKNOWN outcome. In the last case the message may be stored once or not at all.
 
-Pure: `validate` looks at nothing but the history. Rules by name, as in the drill: lost, duplicates, reordered, phantom,
-offsets back, disagree; and *moved* (an acknowledged message stands elsewhere than told), *gap* (offsets of a queue are
-not dense), *ends back* (a told queue end was followed by a lower one), *undelivered* (an acknowledged message that no
-consumer of a group was handed, although the cluster was whole and had time).
+`validate` is a pure function of the history. It has the drill's rules (lost, duplicates, reordered, phantom, offsets
+back, disagree) and adds:
+
+- *moved*: a message is not at the offset that its acknowledgement reported.
+- *gap*: a queue's offsets are not consecutive.
+- *ends back*: a queue's reported end offset decreased.
+- *undelivered*: an acknowledged message never reached the consumer group, even on the healed cluster.
 """
 
 from __future__ import annotations
@@ -25,33 +28,32 @@ __all__ = ["QueueId", "SendOutcome", "SimHistory", "Value", "validate"]
 
 @dataclass(slots=True)
 class SimHistory:
-    """Everything that happened, as the clients saw it."""
+    """Everything that the clients observed in one run."""
 
     sends: dict[Value, tuple[QueueId, SendOutcome]] = field(default_factory=dict)
-    """Target and outcome of every send that was begun; UNKNOWN until it ends."""
+    """The target and outcome of every send. The outcome is UNKNOWN until the send completes."""
     reported: dict[Value, int] = field(default_factory=dict)
-    """The offset that came with the acknowledgement; -1 when the first copy had expired."""
+    """The offset in each acknowledgement, or -1 if the first copy had expired."""
     seen: dict[QueueId, dict[int, Value | None]] = field(default_factory=lambda: defaultdict(dict))
-    """What any reader ever saw at an offset; None for a body that proves nothing."""
+    """The value that readers saw at each offset, or None for an invalid body."""
     repeated: set[Value] = field(default_factory=set)  # membership only
-    """Given up as unknown and sent again by the application: stored once, but after what was sent meanwhile."""
+    """Values that the application resent after an unknown outcome. They are stored once, but may be out of order."""
     contradictions: list[str] = field(default_factory=list)
-    """Two values seen at one offset, and the like: noted when they happen."""
+    """Violations detected during the run, such as two values at one offset."""
     reads: dict[tuple[str, QueueId], dict[int, Value | None]] = field(default_factory=dict)
-    """(node, queue) to what the final read through it found."""
+    """The result of the final read, by (node, queue)."""
     first: dict[tuple[str, QueueId], int] = field(default_factory=dict)
-    """(node, queue) to the oldest offset that it still has."""
+    """The oldest retained offset, by (node, queue)."""
     ends: dict[tuple[str, QueueId], int] = field(default_factory=dict)
     reported_offsets: dict[tuple[str, QueueId], list[int]] = field(default_factory=lambda: defaultdict(list))
-    """(consumer group, queue) to the committed offsets that the cluster told, in the order of the answers."""
+    """The committed offsets that the cluster reported, in response order, by (consumer group, queue)."""
     told_ends: dict[QueueId, list[int]] = field(default_factory=lambda: defaultdict(list))
     deliveries: dict[Value, int] = field(default_factory=dict)
-    """How often a value reached a consumer of the group that reads everything."""
+    """How often each value was delivered to the push consumer group."""
     popped: dict[Value, int] = field(default_factory=dict)
-    """How often a value was handed to a pop consumer."""
+    """How often each value was delivered to a pop consumer."""
     finished: dict[Value, int] = field(default_factory=dict)
-    """Value → the attempt whose acknowledgement was told to a pop consumer."""
-    """Values whose acknowledgement by a pop consumer was answered: they never come again."""
+    """The attempt of each value whose pop acknowledgement was confirmed. It must not be delivered again."""
     client_errors: int = 0
 
     def begin(self, value: Value, queue: QueueId) -> None:
@@ -63,7 +65,7 @@ class SimHistory:
             self.reported[value] = offset
 
     def saw(self, who: str, queue: QueueId, offset: int, value: Value | None) -> None:
-        """A reader got this record."""
+        """Record that a reader received this value."""
         known = self.seen[queue].setdefault(offset, value)
         if known != value:
             self.contradictions.append(f"disagree: {queue} offset {offset}: {who} saw {value}, before it was {known}")
@@ -72,7 +74,7 @@ class SimHistory:
         self.deliveries[value] = self.deliveries.get(value, 0) + 1
 
     def took(self, value: Value | None, where: str, attempt: int = 1) -> None:
-        """A pop consumer got it; None for a body that proves nothing. An earlier attempt may arrive late."""
+        """Record a pop delivery. `value` is None for an invalid body. An earlier attempt may arrive late."""
         if value is None or value not in self.sends:
             self.contradictions.append(f"phantom: {where}: a pop consumer got what nobody sent ({value})")
             return
@@ -84,14 +86,17 @@ class SimHistory:
         return sum(1 for _, each in self.sends.values() if each is outcome)
 
     def expired(self, value: Value) -> bool:
-        """Whether an acknowledged message may be gone: it stood below where some replica's queue begins now."""
+        """Return whether retention may have removed the message: its offset is below some replica's first offset."""
         queue, _ = self.sends[value]
         offset = self.reported.get(value, -1)
         return any(offset < first for (_, each), first in self.first.items() if each == queue)
 
 
 def validate(history: SimHistory, *, delivered: bool, popped: bool = False) -> list[str]:
-    """Every violation, in words that begin with the rule. `delivered`, `popped`: everything had the time to be."""
+    """Return all violations, each starting with the name of its rule.
+
+    Set `delivered` and `popped` if the push and pop consumers had time to receive every message.
+    """
     found = list(history.contradictions)
     found += _final_reads(history)
     found += _values(history)
@@ -113,7 +118,7 @@ def validate(history: SimHistory, *, delivered: bool, popped: bool = False) -> l
 
 
 def _final_reads(history: SimHistory) -> list[str]:
-    """Each node's queues: dense, equal to everything seen before, with everything acknowledged."""
+    """Check that each node's queues have no gaps, match all earlier reads and hold every acknowledged message."""
     found: list[str] = []
     acknowledged: dict[QueueId, list[Value]] = defaultdict(list)
     for value, (queue, outcome) in history.sends.items():
@@ -148,7 +153,7 @@ def _final_reads(history: SimHistory) -> list[str]:
 
 
 def _values(history: SimHistory) -> list[str]:
-    """Per queue, everything ever seen in it: sent to it, once, and in each producer's order."""
+    """Check that every value seen in a queue was sent to it, appears once, and is in its producer's order."""
     found: list[str] = []
     places: dict[Value, tuple[QueueId, int]] = {}
     for queue, at in history.seen.items():

@@ -1,7 +1,8 @@
-"""The one who breaks things: draws faults from the plan until its time is over, then heals everything.
+"""The fault injector. It draws faults from the plan until the fault phase ends, then heals the cluster.
 
-Each fault undoes itself after a while; `heal` undoes what is left. Faults may overlap, except where the promise would
-not hold any more: the disks of one node only rot, and a full or failing disk is one node's at a time per group.
+Each fault reverts itself after a while, and `heal` reverts the rest. Faults may overlap, except where that would void
+the guarantees: only one node's disks are ever corrupted, and a full or failing disk affects one node of a replica group
+at a time.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ __all__ = ["Nemesis"]
 
 LASTS_S = (0.2, 1.0, 3.0)
 REPLACED_WITHIN_S = 90.0
-"""After healing."""
+"""Time after healing within which a node replacement must complete."""
 
 OPERATOR_S = 20.0
-"""How long a group has to do without an operator."""
+"""How long a replica group must wait before the simulated operator intervenes."""
 
 
 class Nemesis:
-    """Faults of one run. At most what the plan allows; everything is undone by `heal`."""
+    """Injects the faults of one run, within the limits of its plan. `heal` reverts them all."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -43,7 +44,7 @@ class Nemesis:
         self._reached = world.oracle.reached
         self._replacing = False
         self._healed = False
-        """What takes a while, like links that flap, ends."""
+        """Stops long-running faults, such as flapping links."""
         self._actions: dict[str, Callable[[], Awaitable[None]]] = {
             "kill": partial(self._fell, power=False),
             "power": partial(self._fell, power=True),
@@ -77,7 +78,7 @@ class Nemesis:
         }
 
     async def run(self) -> None:
-        """Break things for `fault_s` seconds, then heal."""
+        """Inject faults for `fault_s` seconds, then heal."""
         plan = self.world.plan
         end = trio.current_time() + plan.fault_s
         while True:
@@ -95,7 +96,7 @@ class Nemesis:
         await self.heal()
 
     async def heal(self) -> None:
-        """Links, disks and machines work again, and who was being replaced is a voter again."""
+        """Restore links, disks and machines, and wait until any node being replaced is a voter again."""
         world = self.world
         world.trace("heal")
         self._healed = True
@@ -105,7 +106,7 @@ class Nemesis:
     # -- machines -------------------------------------------------------------------------------------------------
 
     def _victim(self) -> SimNode | None:
-        """A running machine, more often than not one that leads."""
+        """Choose a running machine, usually a leader."""
         up = [node for node in self.world.nodes if node.up]
         if not up:
             return None
@@ -123,7 +124,7 @@ class Nemesis:
             self.world.nursery.start_soon(self._return, victim, self.rng.uniform(0.1, 3.0))
 
     async def _kill_in_turn(self) -> None:
-        """The leader dies between two of its writes, where other kills find it idle."""
+        """Kill the leader between two of its network writes. Other kills only hit it while it is idle."""
         victim = self.world.leader(self.world.groups[0])
         if victim is None:
             return
@@ -169,7 +170,7 @@ class Nemesis:
         await node.start()
 
     async def _rolling(self) -> None:
-        """Each machine in turn, the next one when all are well again."""
+        """Restart each machine in turn, waiting in between until every replica group has a leader."""
 
         async def roll() -> None:
             for node in self.world.nodes:
@@ -181,9 +182,9 @@ class Nemesis:
         self.world.nursery.start_soon(roll)
 
     async def _replace(self) -> None:
-        """A machine comes back with an empty disk: out of each group, in as a learner, and a voter again.
+        """Wipe a machine's disks, then remove it from each replica group, add it as a learner and promote it.
 
-        Always the machine whose disk may rot: what two of three lose is beyond any log.
+        This is always the machine whose disks may be corrupted, because no log survives data loss on two of three.
         """
         node = self.world.nodes[self.world.plan.rotten]
         if self._replacing or not node.up:
@@ -213,7 +214,10 @@ class Nemesis:
         self.world.nursery.start_soon(rejoin)
 
     async def _trust_intact_logs(self, wiped: SimNode) -> None:
-        """A replica cannot tell a torn write from rot. Beside a wiped one it then waits for an operator, who can."""
+        """Act as the operator who trusts the log of a suspect replica.
+
+        A replica cannot distinguish a torn write from corruption. While another node is wiped, it needs an operator.
+        """
         while True:
             await trio.sleep(OPERATOR_S)
             for replica in [each for node in self.world.nodes if node is not wiped for each in node.replicas()]:
@@ -238,7 +242,7 @@ class Nemesis:
         )
 
     async def _change(self, group: str, wanted: Callable[[], MembershipChange | None]) -> None:
-        """Ask whoever leads until it is done, as an operator would."""
+        """Retry a membership change on the current leader until it is done, as an operator would."""
         while True:
             await trio.sleep(0.2)
             leader = self.world.leader(group)
@@ -283,7 +287,7 @@ class Nemesis:
         self.world.nursery.start_soon(go_on)
 
     async def _clock_jump(self) -> None:
-        """The wall clock of one machine goes somewhere else, and perhaps comes back."""
+        """Step one machine's wall clock forward or back."""
         node = self.rng.choice(self.world.nodes)
         self._note(node.name)
         self.world.clock_steps.append(trio.current_time())
@@ -307,7 +311,7 @@ class Nemesis:
         self._later_repair(links, lasts)
 
     async def _isolate(self) -> None:
-        """A minority on its own; at times the clients are on its side."""
+        """Partition one node from its peers, and sometimes from the clients too."""
         victim = self._victim()
         if victim is not None:
             self._note(victim.name)
@@ -322,7 +326,7 @@ class Nemesis:
         self._cut([(source.ip, target.ip)])
 
     async def _pair(self) -> None:
-        """The bridge: two that do not see each other, and a third that sees both."""
+        """Partition two nodes from each other, while the third still reaches both."""
         one, other = self.rng.sample(self.world.nodes, 2)
         self._note(one.name, other.name)
         self._cut(_both(one.ip, other.ip))
@@ -406,18 +410,19 @@ class Nemesis:
         self.world.nursery.start_soon(room)
 
     async def _rot(self) -> None:
-        """Bits flip on the disks of one node; it finds out when it reads them, at the latest when it starts."""
+        """Flip bits on one node's disk. The node detects this when it reads them, at the latest on restart."""
         node = self.world.nodes[self.world.plan.rotten]
         disk = node.disks[self.rng.choice(self.world.groups)]
         self._note(node.name, disk.rot(self.rng))
 
     async def _old_copy(self) -> None:
-        """A disk comes back as it was a while ago, and whoever else has what it acknowledged since falls next.
+        """Restore an old copy of a node's disks, then kill the witness, which has the entries acknowledged since.
 
-        The third machine was away meanwhile: with the old copy it must not elect anybody. Always the machine whose disk
-        may rot, and always a copy from before a restart: what was written last of all leaves no trace elsewhere.
-        The witness must have that restart on its disk. Else it and the copy may be, byte for byte, two machines that
-        lost power before anything more was written, and those have to elect somebody.
+        The third machine was down meanwhile, and it must not elect a leader together with the old copy. The restored
+        node is always the one whose disks may be corrupted. The copy is always from before a restart, because the very
+        last writes leave no trace on other nodes, and the witness must have recorded that restart on disk. Otherwise
+        the disks could be identical to those of two machines that simply lost power, which must be able to elect a
+        leader.
         """
         world = self.world
         node = world.nodes[world.plan.rotten]
@@ -449,16 +454,16 @@ class Nemesis:
         self._replacing = False
 
     def _all_meet(self, node: SimNode, other: SimNode) -> bool:
-        """Have the two said who they are, for each group, and what they remember of each other?"""
+        """Return whether the two nodes have completed the peer handshake for every replica group."""
         replicas = node.replicas()
         return len(replicas) == len(self.world.groups) and all(
             isinstance(each.replicator, RaftReplicator) and each.replicator.reachable(other.name) for each in replicas
         )
 
     async def _other_history(self) -> None:
-        """A machine returns with committed entries in whose place its group has others; then an operator gives them up.
+        """Restart a machine with committed entries that conflict with its group's, then have an operator discard them.
 
-        The others have a later term by then, as after an accepted loss.
+        By then the other replicas have a later term, as they would after an accepted data loss.
         """
         world = self.world
         node = world.nodes[world.plan.rotten]
@@ -474,7 +479,7 @@ class Nemesis:
                 await self._next_term(group, ends.get(group, 0))
             for group, disk in node.disks.items():
                 grafted = None if disk.rotted else await graft(copy_of(disk))
-                if grafted is not None and not node.up:  # healing starts whoever is down
+                if grafted is not None and not node.up:  # healing restarts any node that is down
                     bring_back(disk, grafted)
                     world.oracle.unauthenticated.add((world.lineage(group), node.name))
             await node.start()
@@ -487,7 +492,7 @@ class Nemesis:
         world.nursery.start_soon(part)
 
     async def _next_term(self, group: str, end: int) -> None:
-        """The two others have committed something in a term that the third has never seen, behind its end."""
+        """Wait until the other two replicas have committed past index `end`, in a term that the third never saw."""
         first: int | None = None
         while True:
             await trio.sleep(0.1)
@@ -503,7 +508,7 @@ class Nemesis:
                 await replica.replicator.transfer(None)
 
     async def _give_up(self, node: SimNode, group: str) -> None:
-        """Wait until the replica stands aside, then let it take the group's log."""
+        """Wait until the diverged replica stops serving, then tell it to adopt the group's log."""
         while True:
             await trio.sleep(0.2)
             replica = self.world.replica(node, group)
@@ -516,7 +521,7 @@ class Nemesis:
             elif (
                 health is StorageHealth.OK and replica.replicator.serves_reads and replica.replicator._turns.proof.given
             ):
-                return  # without a leader it serves unproven, and may yet stand aside
+                return  # without a leader it serves before its log is verified, and may still turn out to diverge
 
     # -- leadership -----------------------------------------------------------------------------------------------
 
@@ -538,7 +543,7 @@ class Nemesis:
 
 
 async def graft(files: dict[str, bytes]) -> dict[str, bytes] | None:
-    """The files of a store with two more entries in its log, the first of them committed by what the second says."""
+    """Return a store's files with two entries appended, the second of which marks the first as committed."""
     scratch = MemoryFileSystem(random.Random(0))
     bring_back(scratch, files)
     async with open_commit_log(scratch, clean_on_exit=False) as log:

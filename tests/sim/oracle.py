@@ -1,14 +1,16 @@
-"""What must hold inside the replicas, seen across all of them and all their lives: S1 to S22 on the real thing.
+"""Checks the invariants S1 to S22 (docs/simulation.md) on the real replicas, across all nodes and restarts.
 
-The drivers' core class is replaced by one that shows the oracle every turn: what leaves, what is to be written, what
-is committed, what role there is. The oracle believes no replica that says "durable": it looks at what the simulated
-disk would leave after a power cut. S1 to S12, S17, S19 and S22 are checked at every turn, S14, S15 and S20 by looking
-round twice a simulated second (`look_round`) and at every message that a reader gets (`served`), S4, S7, S16 and S21
-again at the end over whole logs, states and queues (`run.py`). S13 is the history checker's: unknown is not failed.
-S18 (foreign lineages) has unit tests in tests/raft, and every wiped or mixed-up store here would show as S4.
+The Raft core is replaced by a subclass that passes every turn's output to the oracle: messages, writes, commits and
+role changes. The oracle does not trust a replica's claim that data is durable. It inspects what the simulated disk
+would hold after a power loss.
 
-It also counts the states that must be reached somewhere in a campaign: a counter at 0 means that the simulator has
-gone blind.
+- S1 to S12, S17, S19 and S22 are checked on every turn.
+- S14, S15 and S20 are checked twice per simulated second (`look_round`) and on every message read (`served`).
+- S4, S7, S16 and S21 are checked again at the end, over whole logs, states and queues (`run.py`).
+- S13 belongs to the history checker.
+- S18 has unit tests in tests/raft. Here, a wiped or mixed-up store would violate S4.
+
+The oracle also counts the states that a campaign must reach. A count of 0 means that the simulation has lost coverage.
 """
 
 from __future__ import annotations
@@ -33,59 +35,59 @@ _VOTING = (Health.OK, Health.FULL)
 
 
 class SafetyViolation(AssertionError):
-    """A safety invariant does not hold between replicas."""
+    """A safety invariant was violated."""
 
 
 class _Life:
-    """What the oracle remembers of one core: one life of one replica."""
+    """The oracle's state for one Raft core, which is one incarnation of one replica."""
 
     def __init__(self, core: RaftCore) -> None:
         self.commit = core.commit
         self.term = core.term
         self.led_to = -1
-        """Leader: the end of its log at its last turn."""
+        """For a leader, the last index of its log at its previous turn."""
         self.acked = core.last.index if core.health in _VOTING else 0
-        """Up to here this life's acknowledgements have been compared with the disk, or were durable at the start."""
+        """The index up to which acknowledgements were verified against the disk, or were durable at startup."""
         self.hard_term = -1
         self.match: dict[str, int] = {}
         self.members: list[int] = []
-        """Indexes of membership entries that this life appended."""
+        """Indexes of the membership entries that this incarnation appended."""
 
 
 class Oracle:
-    """Knows, per log (lineage), everything that was ever promised."""
+    """Tracks every vote, acknowledgement and commit of each log (lineage)."""
 
     def __init__(self) -> None:
         self.leaders: dict[tuple[int, int], str] = {}
         self.grants: dict[tuple[int, str, int], str] = {}
         self.entries: dict[tuple[int, int, int], int] = {}
-        """(lineage, index, term) to header CRC, which covers position, predecessor and body."""
+        """The header CRC of each (lineage, index, term). It covers the position, predecessor and body."""
         self.committed: dict[int, list[EntryId]] = {}
         self._committed_in: dict[int, list[int]] = {}
-        """Per lineage and entry, the term in which it was committed: perhaps a later one than its own."""
+        """The term in which each entry was committed, by lineage. It may be later than the entry's own term."""
         self.reached: Counter[str] = Counter()
         self.violations: list[str] = []
         self.disk_of: Callable[[str, int], SimDisk | None] = lambda node, lineage: None
-        """The disk on which a node keeps the log of a lineage."""
+        """Returns the disk on which a node keeps the log of a lineage."""
         self.lineage_of: Callable[[str], int] = lambda group: 0
         self.stop: Callable[[], object] = lambda: None
         """Ends the run."""
         self._lives: dict[int, tuple[RaftCore, _Life]] = {}
         self._promised: dict[tuple[int, str], int] = {}
-        """(lineage, node) to the newest entry that it told somebody it has, or counted itself for as a leader."""
+        """The newest index that each (lineage, node) acknowledged, or counted towards a quorum as the leader."""
         self._unproved: dict[tuple[int, str], int] = {}
-        """(lineage, node) to the newest entry that it acknowledged with a rotten disk."""
+        """The newest index that each (lineage, node) acknowledged with a corrupted disk."""
         self._gone: dict[tuple[int, str], int] = {}
-        """The same of a disk that was taken away: an acknowledgement may have been on its way."""
+        """The same for a disk that was wiped or rolled back, whose acknowledgement may still be in flight."""
         self.unauthenticated: set[tuple[int, str]] = set()
-        """(lineage, node) whose log was given another history."""
+        """Each (lineage, node) whose log was deliberately made to diverge."""
 
     # -- one turn of one core -----------------------------------------------------------------------------------------
 
     def _incarnation(self, core: RaftCore, lineage: int) -> _Life:
         known = self._lives.get(id(core))
         if known is None or known[0] is not core:
-            known = self._lives[id(core)] = (core, _Life(core))  # holds the core, so that its id stays its own
+            known = self._lives[id(core)] = (core, _Life(core))  # keeps the core alive so its id is unique
             promised = self._promised.get((lineage, core.id), 0)
             self._require(
                 core.last.index >= promised or core.health not in _VOTING,
@@ -94,7 +96,7 @@ class Oracle:
         return known[1]
 
     def saw(self, core: RaftCore, lineage: int, ready: Ready) -> None:
-        """What a turn put out."""
+        """Check the output of one turn."""
         incarnation = self._incarnation(core, lineage)
         if ready.parted:
             self._require(
@@ -199,7 +201,7 @@ class Oracle:
             self._require(
                 incarnation.hard_term >= reply.term, f"S3: {core.id} acknowledges in {reply.term}, its disk says less"
             )
-        if disk.rotted:  # what it holds proves nothing
+        if disk.rotted:  # its contents prove nothing
             self._unproved[lineage, core.id] = max(self._unproved.get((lineage, core.id), 0), reply.match)
             return
         if reply.match <= incarnation.acked:
@@ -216,7 +218,7 @@ class Oracle:
         self._promised[lineage, core.id] = max(self._promised.get((lineage, core.id), 0), reply.match)
 
     def _same_history(self, core: RaftCore, lineage: int, reply: AppendReply) -> None:
-        """Whoever acknowledges an index has what was committed there, as far as the leader that asked must know it."""
+        """Check that an acknowledged index holds the committed entry, if it was committed by the reply's term."""
         own = core.entry_id(reply.match)
         committed = self.committed.get(lineage, [])
         if own is None or not 0 < reply.match <= len(committed):
@@ -230,10 +232,10 @@ class Oracle:
         self._require(other == core.id, f"S1: {other} and {core.id} both lead term {core.term}")
         self._require(core.health in _VOTING, f"S19: {core.id} leads while {core.health.name}")
         committed = self.committed.get(lineage, [])
-        # A late winner of an old term does not have what a later leader committed meanwhile, entries of earlier terms
-        # among it, and can commit nothing.
+        # A late winner of an old term lacks what a later leader has committed meanwhile, even entries of earlier terms,
+        # and cannot commit anything.
         earlier = bisect_left(self._committed_in.get(lineage, []), core.term)
-        if earlier:  # equal header CRCs at an index mean equal prefixes, so the newest is enough
+        if earlier:  # equal header CRCs imply equal prefixes, so checking the newest entry is enough
             known = committed[earlier - 1]
             own = core.entry_id(known.index)
             self._require(own == known, f"S6: leader {core.id} of term {core.term} holds {own}, committed was {known}")
@@ -286,7 +288,7 @@ class Oracle:
             )
 
     def _majority_holds(self, core: RaftCore, lineage: int, entry: EntryId) -> None:
-        """S11: what is newly committed is on a majority's disks."""
+        """S11: check that a newly committed entry is durable on a majority."""
         before, members = core.entry_id(entry.index - 1), core.membership
         if before is None or members is None:
             return
@@ -300,10 +302,10 @@ class Oracle:
             holding * 2 > len(disks), f"S11: {entry} committed by {core.id}, durable on {holding} of {len(disks)}"
         )
 
-    # -- looking round ------------------------------------------------------------------------------------------------
+    # -- periodic checks ----------------------------------------------------------------------------------------------
 
     def look_round(self, replica: Replica, core: RaftCore | None) -> None:
-        """S14, S20: the marks of one replica, whenever."""
+        """S14, S20: check one replica's dispatch, commit and snapshot indexes. May be called at any time."""
         store, status = replica.store, replica.replicator.status()
         name = f"{replica.config.self_id}/{replica.config.broker_name}"
         known = len(self.committed.get(store.log.lineage, ()))
@@ -322,35 +324,35 @@ class Oracle:
             self.reached["ready"] += 1
 
     def served(self, group: str, position: int, who: str) -> None:
-        """S14: a reader got what stands at a log position."""
+        """S14: check that a record served to a reader is committed."""
         committed = self.committed.get(self.lineage_of(group))
         end = committed[-1].end if committed else 0
         self._require(position < end, f"S14: {who} got position {position} of {group}, committed is up to {end}")
 
     def acknowledged(self, group: str, position: int, what: str) -> None:
-        """S12: a producer was told OK for what stands at a log position."""
+        """S12: check that a record acknowledged to a producer is committed."""
         committed = self.committed.get(self.lineage_of(group))
         end = committed[-1].end if committed else 0
         self._require(position < end, f"S12: {what} acknowledged at position {position}, committed is up to {end}")
 
     def restored(self, node: str) -> None:
-        """The node's disk is as it was some time ago."""
+        """Record that the node's disk was rolled back to an earlier copy."""
         for reported in (self._promised, self._unproved):
             for key in [key for key in reported if key[1] == node]:
                 self._gone[key] = max(self._gone.get(key, 0), reported.pop(key))
 
     def wiped(self, node: str) -> None:
-        """The node has a new, empty disk: another replica under an old name."""
+        """Record that the node has an empty disk, which makes it a new replica with the old name."""
         self.restored(node)
         self.grants = {key: to for key, to in self.grants.items() if key[1] != node}
 
     def deposed(self, tail: int) -> None:
-        """A leader went (killed or stepped down) with so many entries that it had not seen committed."""
+        """Record that a leader was killed or stepped down with `tail` entries not known to be committed."""
         if tail:
             self.reached["leader lost with a tail"] += 1
 
     def note(self, what: str) -> None:
-        """A violation that was found; the run ends."""
+        """Record a violation and end the run."""
         self.violations.append(what)
         self.stop()
 
@@ -362,7 +364,7 @@ class Oracle:
 
 @contextmanager
 def observed(oracle: Oracle, core_type: type[RaftCore] = RaftCore) -> Iterator[None]:
-    """Within the block, groups start cores of this type, and the oracle sees what they do."""
+    """Within the block, make replica groups use cores of `core_type` that report to the oracle."""
 
     class Observed(core_type):  # type: ignore[valid-type,misc]  # a parameter as a base class
         def ready(self) -> Ready:

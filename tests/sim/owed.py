@@ -1,8 +1,9 @@
-"""What a cluster owes its consumer groups is delivered after everything restarted: the last check of a run.
+"""The last check of a run: pending messages are delivered after a restart of the whole cluster.
 
-Work is left behind in every way there is: popped and not acknowledged, failed and waiting for its next attempt, sent
-(at once or for later) to groups that had only waited. Then all machines go down together, cleanly or not, with their
-indexes sealed as after a minute of running, and consumers with default settings come back for the rest.
+Messages are left pending in every possible way: popped but not acknowledged, failed and waiting for a retry, and sent
+(with or without a delay) to consumer groups that have only polled an empty topic. Then all machines go down together,
+cleanly or not, with their indexes sealed as they would be after a minute. Consumers with default settings must then
+receive all of these messages.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from trimq import Client, Message, Queue, Received, Retry, Start
 __all__ = ["Owed"]
 
 WORK = 2
-"""Messages in each queue; every second one of those for groups that waited comes later."""
+"""Messages per queue. For the idle consumer groups, every second message is delayed."""
 INVISIBLE_S = 1.0
 AGAIN = timedelta(seconds=1)
 READY_WITHIN_S = 45.0
@@ -26,12 +27,12 @@ POPPED, WAITED, FAILED, SUBSCRIBED = "owed-popped", "owed-waited", "owed-failed"
 
 
 class Owed(Feature):
-    """No part of the drawn load: it runs with every seed that keeps its messages."""
+    """Not drawn like other features. It runs with every seed whose plan has no retention."""
 
     name = "owed"
 
     async def check(self) -> list[str]:
-        """On a whole cluster. Every violation."""
+        """Run the check on the healed cluster and return all violations."""
         self.catch_up()
         async with self.connect() as mq:
             busy, idle = await self.create(mq), await self.create(mq, self._idle)
@@ -70,7 +71,7 @@ class Owed(Feature):
                     await self.store(producer, Message(topic=queue.topic, body=body, delay=delay), queue)
 
     async def _only_wait(self, mq: Client) -> None:
-        # A pop that the broker still holds may take a message after its client left: it comes back when this is over.
+        # A pop that the broker still holds may lease a message after its client left, so keep the lease short.
         async with mq.pop(self._idle, group=WAITED, invisible=INVISIBLE_S) as jobs:
             await jobs.receive(wait=0.5)
         async with mq.subscribe(self._idle, group=SUBSCRIBED):
@@ -95,10 +96,10 @@ class Owed(Feature):
             nursery.start_soon(consumer.run, fail)
             await self.until(lambda: len(failed) == count)
             consumer.stop()
-        await trio.sleep(2 * INVISIBLE_S)  # by now it lies in the retry topics
+        await trio.sleep(2 * INVISIBLE_S)  # by now the messages are in the retry topics
 
     async def _restart(self) -> None:
-        """All machines at once: stopped, killed, or without power."""
+        """Restart all machines at once, after a clean stop, a kill or a power loss."""
         world = self.world
         for node in world.nodes:
             for replica in node.replicas():
@@ -119,7 +120,7 @@ class Owed(Feature):
         await world.until(lambda: all(world.leader(group) is not None for group in world.groups), READY_WITHIN_S)
 
     def _rot_indexes(self) -> None:
-        """Flip a bit in each index file of one machine. Only after a start are these files read in so short a run."""
+        """Flip a bit in each index file of one machine. In a run this short, they are read only after a restart."""
         rng = self.rng("rot")
         for disk in self.world.nodes[self.world.plan.rotten].disks.values():
             for path in disk.paths():
@@ -127,7 +128,7 @@ class Owed(Feature):
                     disk.flip(path, rng.randrange(size), 1 << rng.randrange(8))
 
     async def _collect(self, mq: Client, group: str, missing: set[str]) -> None:
-        """Consume with default settings, until nothing is missing or the time is over."""
+        """Consume with default settings until nothing is missing or the wait times out."""
 
         async def handle(message: Received) -> None:
             missing.discard(message.body.decode())

@@ -1,8 +1,8 @@
-"""What a seed draws before its run begins: swarm testing.
+"""The parameters that a seed draws before its run starts (swarm testing).
 
-Faults that always come together hide what each of them finds alone, so a run has each kind of fault with chance 1/2,
-and its own latencies, rates, sizes and clocks. A run can also be told exactly what to do (`faults`, and any field by
-`dataclasses.replace`): planted bugs and shrinking do that.
+Faults that always occur together mask the bugs that each would find alone. So a run includes each kind of fault with
+probability 1/2, and has its own latencies, rates, sizes and clocks. Planted bugs and shrinking override the draw, with
+the `faults` argument or `dataclasses.replace`.
 """
 
 from __future__ import annotations
@@ -44,13 +44,13 @@ FAULTS = (
     # leadership
     "transfer",
 )
-"""Every kind of fault, as the nemesis knows it."""
+"""The kinds of fault that every seed draws from, by their names in `Nemesis`."""
 
 RETURNS = ("old copy", "other history")
-"""Disks that come back with another past than they had. Drawn apart, so that all else of a plan is as without them."""
+"""Faults that roll back or fork a disk. They use a separate generator, so they do not affect the rest of a plan."""
 
 IN_TURN = ("kill in turn",)
-"""Comes with the feature "resends", which depends on the order of a leader's writes."""
+"""Added with the "resends" feature, which depends on the order of a leader's writes."""
 
 FEATURES = (
     "transactions",
@@ -64,8 +64,10 @@ FEATURES = (
     "resets",
     "resends",
 )
-"""Every kind of message and of consuming beside the plain ones (`tests.sim.features`). A seed has a few of them, never
-all: they cost time, and what always comes together hides what each of them finds."""
+"""The optional workloads (`tests.sim.features`).
+
+A seed has at most two, because they take time and features that always run together mask each other's bugs.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,12 +76,12 @@ class Plan:
 
     seed: int
     fault_s: float
-    """How long faults go on; healing and the checks come after."""
+    """Length of the fault phase. Healing and the checks follow it."""
     groups: int
     faults: tuple[str, ...]
     fault_every_s: float
     faults_max: int = 1 << 30
-    """So many faults and no more (shrinking)."""
+    """Maximum number of faults, for shrinking."""
     latency_ms: float
     jitter_ms: float
     disk_ms: float
@@ -94,19 +96,19 @@ class Plan:
     pause_s: float
     """Mean time between two bursts of one producer."""
     bursts: tuple[int, ...]
-    """How many messages a burst may have."""
+    """The possible numbers of messages in a burst."""
     body_bytes: int
     consumers: int
     slow_consumer_s: float
-    """How long a handler of the first consumer takes, at most."""
+    """Maximum handler time of the first consumer."""
     segment_bytes: int
     retention_s: int = 0
-    """Messages are kept so long; 0: for good."""
+    """How long messages are retained; 0 means forever."""
     client_timeout_s: float = 10.0
     rotten: int = 0
-    """The only node whose disk rots: more than a minority with the same damage is beyond any log."""
+    """The only node whose disks are corrupted. No log survives the same corruption on a majority."""
     without: tuple[str, ...] = field(default=())
-    """Pieces of the load that are left out (shrinking): consumers, watchers, tailers."""
+    """Parts of the workload to omit, such as "consumers", "watchers" or "tailers"."""
     features: tuple[str, ...] = ()
 
     def __str__(self) -> str:
@@ -120,12 +122,12 @@ class Plan:
 
 
 def draw_plan(seed: int, fault_s: float = 12.0, faults: tuple[str, ...] = ()) -> Plan:
-    """The plan of a seed. `faults`: exactly these instead of drawn ones."""
+    """Return the plan of a seed. If `faults` is given, it replaces the drawn faults."""
     rng = random.Random(f"{seed}/plan")
     drawn = tuple(f for f in FAULTS if rng.random() < 0.5) or ("kill",)
     patient = rng.random() < 0.6
     old = rng.random() < 0.25
-    features = _features(seed) if not old else ()  # their messages are read when all is over
+    features = _features(seed) if not old else ()  # their checks read all messages at the end
     return Plan(
         seed=seed,
         fault_s=fault_s,
@@ -151,13 +153,13 @@ def draw_plan(seed: int, fault_s: float = 12.0, faults: tuple[str, ...] = ()) ->
         client_timeout_s=rng.choice((1.0, 3.0, 10.0, 10.0)),
         rotten=rng.randrange(3),
         features=features,
-        # Those who pop are a feature too, and have their turn in the other seeds.
+        # Pop consumers count as a feature, and run in the seeds that have no other.
         without=("poppers",) if features else (),
     )
 
 
 def with_moves(plan: Plan) -> Plan:
-    """The same faults for logical queues that move and a compacted topic, with little other load."""
+    """Return the plan with moving logical queues, a compacted topic and little other load."""
     without = ("poppers", "tailers", "watchers", "consumers", "owed")
     plan = replace(plan, pause_s=1.5, bursts=(1,), beat_ms=250, election_ms=1000)
     return replace(
@@ -166,13 +168,13 @@ def with_moves(plan: Plan) -> Plan:
 
 
 def with_compaction(plan: Plan) -> Plan:
-    """The same faults for a compacted topic in a log that is kept for seconds, which moves cannot be judged in."""
+    """Return the plan with a compacted topic and a retention of seconds, under which moves cannot be checked."""
     plan = replace(with_moves(plan), features=("compaction",), groups=1, retention_s=2, segment_bytes=64 << 10)
     return replace(plan, body_bytes=6_000, pause_s=0.12)
 
 
 def with_resends(plan: Plan) -> Plan:
-    """The same faults for clients without sequence numbers, with little other load."""
+    """Return the plan with clients without sequence numbers and little other load."""
     faults = (*(each for each in plan.faults if each not in IN_TURN), *IN_TURN * (1 + len(plan.faults) // 6))
     without = ("poppers", "tailers", "watchers", "consumers", "owed")
     plan = replace(plan, pause_s=1.5, bursts=(1,), producers=1, retention_s=0, groups=1)
@@ -185,7 +187,7 @@ def _returns(seed: int) -> tuple[str, ...]:
 
 
 def _features(seed: int) -> tuple[str, ...]:
-    """Drawn apart, so that all else of a plan is as it would be without them."""
+    """Draw the features with a separate generator, so that they do not affect the rest of the plan."""
     rng = random.Random(f"{seed}/features")
     drawn = rng.sample(FEATURES, rng.choice((0, 1, 1, 2, 2)))
     return tuple(feature for feature in FEATURES if feature in drawn)

@@ -1,9 +1,9 @@
-"""Bugs planted into the running system, which the simulation has to find, each within 500 seeds.
+"""Deliberate bugs that the simulation must find, each within 500 seeds.
 
-They are known bugs of other Raft implementations, and faults that tests of brokers must catch. Three kinds: a core that
-decides wrongly (`core_type`, shared with the tests of the core), a world that lies (`prepare`), and product code with a
-mistake in it (`patch`): driver, store, dispatch, intake, client. Each comes with the faults that give it a chance; the
-load, the clocks and everything else are drawn as in any run.
+They are known bugs of other Raft implementations, and failures that any broker's tests should catch. There are three
+kinds: a faulty Raft core (`core_type`, shared with the core's tests), a faulty environment (`prepare`), and patched
+code in the driver, store, dispatch, admission or client (`patch`). Each lists the faults that can trigger it. The
+workload, clocks and everything else are drawn as in any run.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ __all__ = ["BUGS", "SEEDS_MAX", "Bug", "find", "print_table"]
 
 
 def _lying_disks(world: World) -> None:
-    """A sync succeeds and does nothing, as in a write cache without a battery."""
+    """Syncs succeed without making anything durable, like a write cache without a battery."""
     for node in world.nodes:
         for disk in node.disks.values():
             disk.lying = True
@@ -122,7 +122,7 @@ def _sync_error_ignored() -> AbstractContextManager[None]:
 
 
 def _syncs_again_and_hopes() -> AbstractContextManager[None]:
-    """After a failed sync the file is synced once more, which succeeds: nothing is left to be written."""
+    """A failed sync is retried and succeeds, because the dirty pages have been dropped."""
 
     def make(original: Any) -> Any:
         async def write(self: Any, at: int, parts: Any, *, sync: bool) -> None:
@@ -140,7 +140,7 @@ def _syncs_again_and_hopes() -> AbstractContextManager[None]:
 
 
 def _damage_is_cut_off() -> AbstractContextManager[None]:
-    """Whatever is bad at the end is called a torn write and dropped."""
+    """Recovery treats any corruption as a torn write and truncates it."""
 
     def make(_: Any) -> Any:
         return lambda **_facts: (LogCondition.TORN, "planted")
@@ -150,7 +150,7 @@ def _damage_is_cut_off() -> AbstractContextManager[None]:
 
 @contextmanager
 def _retention_needs_nobody() -> Iterator[None]:
-    """Segments go although no snapshot covers them."""
+    """Retention deletes segments that no snapshot covers."""
 
     def never(_: Any) -> Any:
         async def run_snapshots(self: MessageStore) -> None:
@@ -170,7 +170,7 @@ def _retention_needs_nobody() -> Iterator[None]:
 
 
 def _failed_write_is_done() -> AbstractContextManager[None]:
-    """The error of a write is logged, and the entry counts as written."""
+    """A write error is swallowed, and the entry counts as written."""
 
     def make(original: Any) -> Any:
         async def write(self: Any, at: int, parts: Any, *, sync: bool) -> None:
@@ -190,7 +190,7 @@ def _failed_write_is_done() -> AbstractContextManager[None]:
 
 
 class _ProvesNothing(RaftCore):
-    """Whatever lies below the commit index is acknowledged unseen."""
+    """Acknowledges anything below the commit index without comparing it."""
 
     def _knows(self, request: AppendRequest) -> bool:
         if request.prev.index < self.commit:
@@ -200,7 +200,7 @@ class _ProvesNothing(RaftCore):
 
 
 def _old_copies_are_believed() -> AbstractContextManager[None]:
-    """Nobody holds against a store what it has forgotten."""
+    """Peers do not object to a store that was rolled back to an old copy."""
     return replaced(Witness, "objection", lambda _: staticmethod(lambda *_given: None))
 
 
@@ -218,7 +218,7 @@ def _dispatch_before_commit() -> AbstractContextManager[None]:
 
 
 def _restart_skips_an_entry() -> AbstractContextManager[None]:
-    """The snapshot is believed to hold one entry more than it does."""
+    """After a restart, dispatch assumes that the snapshot covers one more entry than it does."""
 
     def make(original: Any) -> Any:
         def start_at(self: EntryDispatcher, index: int, end: int) -> None:
@@ -233,7 +233,7 @@ def _restart_skips_an_entry() -> AbstractContextManager[None]:
 
 
 def _leader_skips_its_own_offsets() -> AbstractContextManager[None]:
-    """Consumer offsets are not applied on one node: "they were in its memory anyway"."""
+    """One node does not apply consumer offsets, as if it already had them in memory."""
 
     def make(original: Any) -> Any:
         def put(self: Offsets, gid: int, key: int, offset: int) -> None:
@@ -246,7 +246,7 @@ def _leader_skips_its_own_offsets() -> AbstractContextManager[None]:
 
 
 def _snapshot_without_producers() -> AbstractContextManager[None]:
-    """The table against duplicates is left out of snapshots."""
+    """The deduplication table is not restored from snapshots."""
 
     def make(_: Any) -> Any:
         return lambda self, data: None
@@ -254,11 +254,11 @@ def _snapshot_without_producers() -> AbstractContextManager[None]:
     return replaced(Producers, "restore", make)
 
 
-# -- intake -----------------------------------------------------------------------------------------------------------
+# -- admission --------------------------------------------------------------------------------------------------------
 
 
 def _no_tail_scan() -> AbstractContextManager[None]:
-    """A new leader counts queue offsets from what is dispatched and does not look at the log behind it."""
+    """A new leader takes queue offsets from the dispatched state and ignores the undispatched tail of its log."""
 
     def make(_: Any) -> Any:
         return lambda self, index, changes, heads, ids: None
@@ -274,7 +274,7 @@ def _duplicates_not_looked_for() -> AbstractContextManager[None]:
 
 
 def _duplicate_responded_early() -> AbstractContextManager[None]:
-    """A repetition of what is still in flight is acknowledged at once."""
+    """A duplicate is acknowledged at once, while the original is still in flight."""
 
     def make(_: Any) -> Any:
         def respond_with(self: Any, position: int, response: Any, frame: bytes) -> None:
@@ -298,7 +298,7 @@ def _responded_when_proposed() -> AbstractContextManager[None]:
 
 
 def _offsets_responded_unapplied() -> AbstractContextManager[None]:
-    """A committed offset is told before it is in the log."""
+    """An offset commit is acknowledged before it is in the log."""
 
     def make(original: Any) -> Any:
         def commit(self: Any, gid: int, key: int, offset: int, now_ms: int, **rest: Any) -> bool:
@@ -318,7 +318,7 @@ def _offsets_responded_unapplied() -> AbstractContextManager[None]:
 
 @contextmanager
 def _replicates_before_it_responds() -> Iterator[None]:
-    """The next entry, which names the last one as committed, leaves before that one's producers get their responses."""
+    """The leader replicates the next entry, which marks the previous one committed, before responding to producers."""
 
     def make(original: Any) -> Any:
         def carry_out(self: RaftGroup, core: RaftCore, *, written: bool) -> None:
@@ -357,7 +357,7 @@ def _resends_are_retries() -> AbstractContextManager[None]:
 
 
 class _CalledFailed(NotStored):
-    """What the library raises when nobody knows, in the clothes of "surely not stored"."""
+    """Raised in place of `SendUnknown`, so that an unknown outcome is reported as definitely not stored."""
 
     def __init__(self, text: str, *, id: str = "") -> None:
         super().__init__(text)
@@ -368,7 +368,7 @@ def _unknown_is_called_failed() -> AbstractContextManager[None]:
 
 
 def _reader_drops_the_last() -> AbstractContextManager[None]:
-    """Of a large answer the last message is forgotten, and reading goes on behind it."""
+    """The reader drops the last message of a large response and continues after it."""
 
     def make(original: Any) -> Any:
         def decode(*given: Any) -> Any:
@@ -381,7 +381,7 @@ def _reader_drops_the_last() -> AbstractContextManager[None]:
 
 
 def _repeats_with_new_numbers() -> AbstractContextManager[None]:
-    """After a lost connection what was in flight is sent as if it were new, and nobody can tell."""
+    """After a lost connection, in-flight messages are resent without sequence numbers and are not deduplicated."""
 
     def make(original: Any) -> Any:
         def init(self: Producer, instance: Any, options: ProducerOptions, tasks: Any) -> None:
@@ -398,16 +398,16 @@ def _no_id_window(world: World) -> None:
         node.config = lambda group, made=made: replace(made(group), duplicate_window_s=0)  # type: ignore[method-assign,misc]
 
 
-# -- plans that give a bug its chance ---------------------------------------------------------------------------------
+# -- plan changes that help to trigger a bug --------------------------------------------------------------------------
 
 
 def _old(plan: Plan) -> Plan:
-    """Small segments, large messages, and everything goes after two seconds."""
+    """Use small segments, large messages and a retention of two seconds."""
     return replace(plan, segment_bytes=64 << 10, body_bytes=6000, retention_s=2, pause_s=0.3, bursts=(1, 4, 16))
 
 
 def _dense(plan: Plan) -> Plan:
-    """Many faults in a short time, on a cluster that gets up quickly."""
+    """Use frequent faults on a cluster that restarts quickly."""
     return replace(_busy(plan), fault_every_s=0.4, groups=1, disk_ms=0.1, disk_jitter_ms=0.0)
 
 
@@ -426,7 +426,11 @@ CRASHES = ("kill", "power", "kill all", "power all")
 
 @contextmanager
 def _begins_by_memory() -> Iterator[None]:
-    """A queue is young while its first index unit is in memory, retry topics too; who only waited is forgotten."""
+    """A group's start offset depends on what is in memory.
+
+    A queue, even a retry queue, counts as young only while its first index unit is in memory, and the start of a group
+    that has only polled is not recorded.
+    """
 
     def begins(_: Any) -> Any:
         def young(self: LocalQueue) -> bool:
@@ -522,7 +526,7 @@ BUGS: tuple[Bug, ...] = (
 
 
 def find_in_core(mutant: type[RaftCore], seeds: int = SEEDS_MAX) -> tuple[int, str]:
-    """The same for a bug of the core alone, by random runs of pure cores (tests/raft/core/fuzz.py)."""
+    """Like `find`, for a bug in the Raft core alone, using the core's fuzzer (tests/raft/core/fuzz.py)."""
     focus = core_bugs.FOCUS.get(mutant, ())
     for seed in range(seeds):
         try:
@@ -544,7 +548,7 @@ def _search(number: int) -> tuple[int, int, str, float]:
 
 
 def print_table(jobs: int = 1, only: str = "") -> int:
-    """Look for all of them; status 1 when one was not found."""
+    """Search for each planted bug and print the results. Return 1 if any was not found."""
     names = [name for name, _ in _rows()]
     wanted = [number for number, name in enumerate(names) if only in name]
     missed, total = 0, 0.0

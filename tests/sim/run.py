@@ -1,4 +1,4 @@
-"""One seed: start, fault phase, healing, final read, verdict."""
+"""Runs one seed: startup, fault phase, healing, final read and validation."""
 
 from __future__ import annotations
 
@@ -37,21 +37,21 @@ from trimq.sim.deterministic import Trace, VirtualClock, run_deterministic
 __all__ = ["Result", "simulate"]
 
 HEALED_S = 45.0
-"""After healing everything has to be equal and ready within this."""
+"""Time after healing within which all replicas must converge and have a ready leader."""
 LIMIT_S = 600.0
-"""Start, healing and final read together take less on any plan."""
+"""Upper bound on startup, healing and the final read together, for any plan."""
 PROGRESS_BAR_S = 5.0
-"""And a fresh message acknowledged within this (I10)."""
+"""Time within which the healed cluster must acknowledge a new message."""
 HEALED_TRIES = 5
 POLL_INTERVAL_S = 0.5
 SNAPSHOT_EVERY_S = 4.0
 RETENTION_EVERY_S = 2.0
-"""Where retention is part of the plan, time is short: the product's own are 60 s and 10 s."""
+"""Shortened intervals for plans with retention. The real defaults are 60 s and 10 s."""
 
 
 @dataclass(slots=True)
 class Result:
-    """What one run showed."""
+    """The result of one run."""
 
     seed: int
     seconds: float = 0.0
@@ -66,7 +66,7 @@ class Result:
 
 
 Patch = Callable[[], Any]
-"""Makes a context manager within which a planted bug is in place."""
+"""Returns a context manager that applies a planted bug."""
 
 
 def simulate(
@@ -77,7 +77,7 @@ def simulate(
     patch: Patch | None = None,
     keep: Callable[[str], object] | None = None,
 ) -> Result:
-    """Run one plan. `core_type`, `prepare` and `patch` are for planted bugs, `keep` gets every line of the trace."""
+    """Run one plan. `core_type`, `prepare` and `patch` plant bugs, and `keep` receives each line of the trace."""
     trace, oracle = Trace(keep), Oracle()
     result = Result(plan.seed)
     run = _Run(plan, trace, oracle, result, prepare)
@@ -109,7 +109,7 @@ class _Run:
         begun = trio.current_time()
         try:
             with trio.fail_after(self.plan.fault_s + LIMIT_S), trio.CancelScope() as scope:
-                self.oracle.stop = scope.cancel  # nothing that follows a violation is worth its time
+                self.oracle.stop = scope.cancel  # stop at the first violation
                 await self._all(clock)
         finally:
             self.result.seconds = trio.current_time() - begun
@@ -163,7 +163,7 @@ class _Run:
         delivered = await workload.all_delivered()
         popped = await workload.all_popped()
         violations += await mix.finish()
-        if not self.plan.retention_s and "owed" not in self.plan.without:  # else what is owed may be gone by right
+        if not self.plan.retention_s and "owed" not in self.plan.without:  # retention could delete the messages
             violations += await owed.check()
         if not await self._equal(world):
             violations.append(f"I6: replicas do not converge: {_marks(world)}")
@@ -178,7 +178,7 @@ class _Run:
             self.trace("outcome", value, outcome.value)
 
     async def _equal(self, world: World) -> bool:
-        """All replicas run, one leads and is ready, all have dispatched the same end."""
+        """Wait for a ready leader and for all replicas to dispatch the same log. Return False on timeout."""
         deadline = trio.current_time() + HEALED_S
         while trio.current_time() < deadline:
             if all(self._group_equal(world, group) for group in world.groups):
@@ -198,7 +198,7 @@ class _Run:
         return [replica for replica in found if replica is not None]
 
     def _compare_states(self, world: World) -> None:
-        """S7: what was applied up to one entry is one state, on every replica and in every life."""
+        """S7: check that replicas that have applied the same entries have the same state."""
         for group in world.groups:
             states: dict[int, tuple[str, bytes]] = {}
             for each in self._replicas(world, group):
@@ -212,7 +212,7 @@ class _Run:
                 self.oracle.reached["states compared"] += 1
 
     async def _compare_logs(self, world: World) -> None:
-        """I6: byte-equal logs, as far as each replica still has them."""
+        """Check that the logs are byte-identical, over the entries that each replica retains."""
         for group in world.groups:
             seen: dict[int, tuple[int, bytes]] = {}
             for node in world.nodes:
@@ -221,7 +221,7 @@ class _Run:
             self.trace("log", group, len(seen), [crc for crc, _ in seen.values()])
 
     async def _compare_log(self, world: World, node: SimNode, group: str, seen: dict[int, tuple[int, bytes]]) -> bool:
-        """One replica's log. Rot that nobody had read yet is found here; then it has to be mended as well."""
+        """Compare one replica's log with `seen`. Any latent corruption that this read finds must be repaired too."""
         for _ in range(HEALED_TRIES):
             replica = world.replica(node, group)
             if replica is None:
@@ -279,7 +279,7 @@ def _text(error: BaseException) -> str:
     return f"{type(cause).__name__}: {cause}"
 
 
-# -- what the logs say ------------------------------------------------------------------------------------------------
+# -- log messages -----------------------------------------------------------------------------------------------------
 
 REACHED_BY_LOG: Mapping[str, str] = {
     "segments removed": "segments removed",
@@ -296,7 +296,7 @@ REACHED_BY_LOG: Mapping[str, str] = {
     "handing over to the preferred leader": "rebalanced",
     "leader is ready": "leader ready",
 }
-"""Log lines that name a state which a campaign should reach."""
+"""The coverage state that each log message indicates."""
 OUR_MISTAKES = (
     "group failed; it is stopped, the process goes on",
     "a replica failed by our own mistake",
@@ -305,11 +305,11 @@ OUR_MISTAKES = (
     "a background task failed and is restarted",
     "a queue is not compacted this time",
 )
-"""Log lines behind which there is a bug, unless the disk's error is the cause."""
+"""Log messages that indicate a bug, unless a disk error caused them."""
 
 
 class _IntoTrace(logging.Handler):
-    """Log lines are part of what must be repeatable; some of them are states that a campaign must reach."""
+    """Adds log messages to the trace, because they must be deterministic too, and counts the states they indicate."""
 
     def __init__(self, trace: Trace, oracle: Oracle) -> None:
         super().__init__(logging.INFO)
@@ -335,12 +335,12 @@ class _IntoTrace(logging.Handler):
 
 @contextmanager
 def _logs_into(trace: Trace, oracle: Oracle) -> Iterator[None]:
-    """Log lines go into the trace and nowhere else."""
+    """Within the block, send log messages only to the trace."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     handler = _IntoTrace(trace, oracle)
     thread = threading.get_ident()
-    handler.addFilter(lambda _: threading.get_ident() == thread)  # a shared client of an earlier test may log, too
+    handler.addFilter(lambda _: threading.get_ident() == thread)  # an earlier test's shared client may log too
     root.handlers[:] = [handler]
     root.setLevel(logging.INFO)
     try:
@@ -352,7 +352,7 @@ def _logs_into(trace: Trace, oracle: Oracle) -> Iterator[None]:
 
 @contextmanager
 def _quick_times(plan: Plan) -> Iterator[None]:
-    """Snapshots and retention at the pace of a short run, where the plan has retention."""
+    """Shorten the snapshot and retention intervals if the plan has retention."""
     made = broker.factories.store_config
 
     def store_config(config: BrokerConfig, boot_id: str = "") -> StoreConfig:

@@ -1,8 +1,8 @@
-"""Make a failing run smaller while it still fails: fewer kinds of faults, fewer faults, less time, less load.
+"""Minimizes a failing run: fewer kinds of faults, fewer faults, less time and less load.
 
-A smaller plan is another run, with other random choices in it; so each piece that is dropped is a new attempt, and what
-is kept is whatever still breaks the *same rule* (the word before the colon). The result is printed as the command that
-repeats it; the bug gets a named test in the suite of the part that had it.
+A smaller plan makes different random choices, so each reduction is run again and kept only if it still violates the
+*same rule* (the text before the colon). The result is printed as a command that reproduces it. The bug should then get
+a named regression test in the suite of the affected component.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ __all__ = ["changes_of", "rule_of", "shrink"]
 
 
 def rule_of(violation: str) -> str:
-    """What a violation breaks: S6, I10, lost, duplicates, bug ..."""
+    """Return the rule that a violation names, such as "S6", "lost" or "duplicates"."""
     return violation.removeprefix("SafetyViolation: ").partition(":")[0]
 
 
 def _smaller(plan: Plan) -> Iterator[Plan]:
-    """Neighbours of a plan, the bolder ones first."""
+    """Yield smaller variants of a plan, the largest reductions first."""
     if plan.groups > 1:
         yield replace(plan, groups=1)
     if len(plan.faults) > 2:
@@ -50,7 +50,7 @@ def _smaller(plan: Plan) -> Iterator[Plan]:
 
 
 def shrink(plan: Plan, violations: Callable[[Plan], list[str]], rule: str, *, attempts: int = 60) -> Plan:
-    """The smallest plan found with a bounded number of runs that still breaks `rule`."""
+    """Return the smallest plan that still violates `rule`, using at most `attempts` runs."""
     left = attempts
     while True:
         for smaller in _smaller(plan):
@@ -65,7 +65,7 @@ def shrink(plan: Plan, violations: Callable[[Plan], list[str]], rule: str, *, at
 
 
 def changes_of(plan: Plan) -> dict[str, object]:
-    """The fields in which a plan differs from the one that its seed draws."""
+    """Return the fields in which a plan differs from the one that its seed draws."""
     drawn = draw_plan(plan.seed, plan.fault_s)
     return {
         each.name: getattr(plan, each.name)

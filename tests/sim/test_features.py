@@ -1,4 +1,4 @@
-"""Every message feature in the simulated load: its promise holds under faults, and its checker is not blind."""
+"""Each simulated feature keeps its guarantee under faults, and its checker detects planted bugs."""
 
 from __future__ import annotations
 

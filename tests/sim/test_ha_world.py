@@ -1,4 +1,4 @@
-"""The small world of masters and slaves holds, and can see a broken promise."""
+"""The master-slave simulation passes, is deterministic, and detects planted bugs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_master_that_acknowledges_alone_is_found_out(monkeypatch: pytest.Monke
 
 
 def test_a_vote_for_whatever_is_shorter_is_found_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A slave yields what it has beyond the candidate to the returning master only."""
+    """A slave may vote for a candidate with a shorter log only if that is the returning master."""
     monkeypatch.setattr(GroupRules, "yields_tail", lambda *_: True)
     for seed in range(1, 40):
         run = simulate(seed, Strategy.SYNC)

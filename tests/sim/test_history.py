@@ -1,4 +1,4 @@
-"""The history checker on hand-made histories: good ones pass, and each rule fires on the history that breaks it."""
+"""The history checker accepts valid histories, and each rule fires on a history that violates it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ QUEUE = QueueId("t", "g", 0)
 
 
 def history(values: int = 4) -> SimHistory:
-    """Everything acknowledged, read by everybody, delivered and popped."""
+    """Return a history in which every message was acknowledged, read on every node, delivered and popped."""
     made = SimHistory()
     for sequence in range(values):
         value = Value(0, sequence)

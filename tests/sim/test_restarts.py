@@ -1,4 +1,4 @@
-"""What a producer notices when leaders go one after the other, in simulated time."""
+"""A producer's latency and routing when leaders go down one after another, in simulated time."""
 
 from itertools import pairwise
 

@@ -42,7 +42,7 @@ class Group:
         return found
 
     async def stored(self) -> Counter[str]:
-        """Copies of each message, once all requests in flight have settled."""
+        """Return the number of copies of each message, once all in-flight requests have settled."""
         await trio.sleep(2)
         async with self.sim.client() as mq, mq.pull() as reader:
             queue = (await reader.queues(TOPIC))[0]
@@ -303,7 +303,7 @@ async def test_a_connection_that_closed_with_a_local_request_outstanding_counts_
     client.closed = True
     log.closed(client)
     assert log.receipt(send, 0) == 0
-    client.lost = True  # this replica responded to another request of it, after it had closed
+    client.lost = True  # the replica responded to another of its requests after it had closed
     assert log.receipt(send, 0) == BROKEN
     log.expire(trio.current_time() + 6)
     assert log.receipt(send, 0) == 0

@@ -1,8 +1,8 @@
-"""A replica returns with another past than it had, in five ways: with brokers, and clients that send and read.
+"""A replica rejoins with a diverged or rolled-back disk, in five scenarios, while clients send and read.
 
-*Another history*: it has committed entries that its group went on without, by an operator's word. *An old copy*: its
-disk is as it was before a restart, and it has acknowledged more since. Whatever the way, nobody ever reads two versions
-of an offset, nothing that was acknowledged is missing afterwards, and two healthy replicas never stop.
+With *another history*, it has committed entries that an operator told its group to discard. With *an old copy*, its
+disk is from before a restart and lacks entries that it has acknowledged since. In every scenario, no reader sees two
+versions of an offset, no acknowledged message is lost, and two healthy replicas keep serving.
 """
 
 from __future__ import annotations
@@ -26,18 +26,18 @@ pytestmark = [pytest.mark.slow, pytest.mark.computes]
 
 SETTINGS = SimSettings(segment_bytes=64 << 10)
 PAUSE_MAX_S = 2.0
-"""For a client, while two healthy replicas are up. An election takes less than one."""
+"""The longest that a send may take while two healthy replicas are up. An election takes less than 1 s."""
 
 
 class Returning:
-    """A cluster of which one node, `node`, has another past when it returns. Of the two others `third` is down too."""
+    """A cluster in which `node` rejoins with a diverged or old disk. Of the other two nodes, `third` is also down."""
 
     def __init__(self, sim: Simulation, mq: Client, queue: Queue) -> None:
         self.sim, self.mq, self.queue = sim, mq, queue
         self.group = sim.groups[0]
         self.acked: set[bytes] = set()
         self.copy: dict[str, bytes] = {}
-        """What the node's disk holds when it returns; empty: what it holds already."""
+        """The contents of the node's disk when it rejoins, or empty to leave the disk unchanged."""
         self.node, self.knows, self.third = self.nodes_by_role()
 
     def nodes_by_role(self) -> tuple[SimNode, SimNode, SimNode]:
@@ -71,16 +71,16 @@ class Returning:
             self.acked.add(body)
 
     async def lead(self, *nodes: SimNode) -> None:
-        """Start these, and wait until somebody leads and all that run have the same log."""
+        """Start these nodes, then wait until there is a leader and all running replicas have the same log."""
         for node in nodes:
             await node.start()
         await self.until(lambda: self.sim.leader(self.group) is not None and self.are_equal())
 
     async def two_go_on(self) -> None:
-        """The two others are up and equal, then the node falls, unless it is down already."""
+        """Bring the other two nodes up and in sync, then take `node` down if it is still running."""
         await self.lead(self.third)
         await self.fall()
-        await self.lead()  # the node may have led
+        await self.lead()  # the node may have been the leader
 
     async def fall(self) -> None:
         if self.copy:
@@ -94,7 +94,7 @@ class Returning:
         return len(replicas) == len(up) and len(ends) == 1 == len({replica.store.dispatched for replica in replicas})
 
     async def read(self, node: SimNode) -> dict[int, bytes]:
-        """All messages that a node shows, by offset."""
+        """Return all messages that a node serves, by offset."""
         found: dict[int, bytes] = {}
         replica = self.sim.replica(node, self.group)
         if replica is None:
@@ -112,7 +112,7 @@ class Returning:
         return found
 
     async def watch(self, node: SimNode, seen: dict[int, bytes]) -> None:
-        """Never two versions of an offset, whoever is asked."""
+        """Keep checking that no node ever serves a second version of an offset."""
         while True:
             for offset, body in (await self.read(node)).items():
                 assert seen.setdefault(offset, body) == body, (
@@ -121,20 +121,20 @@ class Returning:
             await trio.sleep(0.1)
 
 
-# -- pasts ------------------------------------------------------------------------------------------------------------
+# -- disk states ------------------------------------------------------------------------------------------------------
 
 
 async def another_history(r: Returning) -> None:
-    """The old leader has three messages that the others gave up, and these have others in their places."""
+    """Leave the old leader with three messages that the other replicas have discarded and overwritten."""
     old, a, b = r.node, r.knows, r.third
     await a.kill()
     replica = r.sim.replica(old, r.group)
     assert replica is not None
     end = replica.store.log.last.end
-    b.disks[r.group].stall("sync", 0.1, "commitlog/*", times=1)  # no entry says that the one before it is committed
+    b.disks[r.group].stall("sync", 0.1, "commitlog/*", times=1)  # so no entry marks its predecessor committed
 
     async def send(body: bytes) -> None:
-        async with r.sim.client() as mq:  # one client would wait for its first answer
+        async with r.sim.client() as mq:  # a shared client would wait for its first response
             await mq.send("t", body + bytes(2000))
 
     async with trio.open_nursery() as nursery:
@@ -157,17 +157,17 @@ async def another_history(r: Returning) -> None:
 
 
 async def an_old_copy(r: Returning) -> None:
-    """A follower and the leader alone have what was acknowledged last, and the follower's disk will be set back."""
+    """Leave the latest messages on only the leader and one follower, whose disk will be rolled back."""
     r.knows, r.node = r.node, r.knows
     r.copy = copy_of(r.node.disks[r.group])
     await r.node.kill()
     await r.lead(r.node)
-    await trio.sleep(1)  # they say who they are, and write down what they heard
+    await trio.sleep(1)  # let the peers complete the handshake and record it
     await r.third.kill()
     await r.send(b"later 1", b"later 2", b"later 3")
 
 
-# -- ways back --------------------------------------------------------------------------------------------------------
+# -- ways to rejoin ---------------------------------------------------------------------------------------------------
 
 
 async def as_a_follower(r: Returning) -> None:
@@ -176,7 +176,7 @@ async def as_a_follower(r: Returning) -> None:
 
 
 async def as_the_only_link_to_a_majority(r: Returning) -> None:
-    """The other one that is up has nothing that was acknowledged last, or cannot do without it."""
+    """The only other running node lacks the latest acknowledged messages, or needs this one for a quorum."""
     await r.fall()
     await r.knows.kill()
     await r.third.start()
@@ -204,9 +204,9 @@ async def under_load(r: Returning) -> None:
 
 
 async def after_retention(r: Returning) -> None:
-    """What it could be compared with is gone everywhere else."""
+    """Retention on the other nodes has deleted the entries that its log could be compared with."""
     await r.two_go_on()
-    await r.send(*(r.sim.rng.randbytes(30_000) for _ in range(12)))  # nothing that can be compressed
+    await r.send(*(r.sim.rng.randbytes(30_000) for _ in range(12)))  # incompressible
     await r.lead()
     for node in (r.knows, r.third):
         replica = r.sim.replica(node, r.group)
@@ -219,11 +219,11 @@ async def after_retention(r: Returning) -> None:
     await r.node.start()
 
 
-# -- and then ---------------------------------------------------------------------------------------------------------
+# -- checks -----------------------------------------------------------------------------------------------------------
 
 
 async def check_healed(r: Returning, *, stands_aside: bool) -> None:
-    """The group goes on, and in the end the replica is as the others; after an operator's word, if it stood aside."""
+    """Check that the group keeps serving and the replica converges, after operator action if `stands_aside`."""
     await r.until(lambda: r.sim.leader(r.group) is not None)
     for number in range(10):
         await r.send(b"after %d" % number)

@@ -1,4 +1,4 @@
-"""Whole clusters, simulated: safety under faults, progress after healing, and the same seed always the same trace."""
+"""Whole-cluster simulation: safety under faults, progress after healing, and one trace for each seed."""
 
 from __future__ import annotations
 
@@ -96,6 +96,6 @@ SHOW_AT_ONCE = [
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("bug", SHOW_AT_ONCE, ids=lambda bug: bug.name)
 def test_planted_bugs_that_show_at_once_are_found(bug: Bug) -> None:
-    """A few of them, so that a checker that has gone blind is noticed; `python -m tests.sim --planted` has them all."""
+    """Check a sample, to notice a checker that stopped working. `python -m tests.sim --planted` checks all."""
     used, violation = find(bug, seeds=12)
     assert violation, f"not found in {used} seeds"

@@ -1,4 +1,4 @@
-"""`trimq.sim` as an application's test uses it: the documented scenario, and the same seed the same run."""
+"""`trimq.sim` as an application's tests use it: the documented scenario, and determinism."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def test_the_run_repeats_when_clients_belong_to_tasks_of_their_own() -> None:
 
 
 def test_another_loop_in_the_same_process_is_left_alone() -> None:
-    """Fixtures and applications have threads of their own with a loop in them."""
+    """Fixtures and applications may run their own event loops in other threads."""
     stop = threading.Event()
     beats: list[float] = []
 
@@ -102,7 +102,7 @@ def test_what_a_scenario_raises_comes_out() -> None:
 @pytest.mark.slow
 @pytest.mark.computes
 def test_a_leader_that_is_stopped_costs_its_clients_less_than_100_ms() -> None:
-    """Without processors that are busy: what is left are the steps of the hand-over and whoever waits in them."""
+    """Simulated time has no CPU cost, so this measures only the steps of the leadership transfer."""
     pauses: list[float] = []
 
     async def stops(sim: Simulation) -> None:

@@ -36,7 +36,7 @@ class Attempt:
     """Set when the response has arrived, the connection has ended or the client has given up."""
 
     def abandon(self) -> None:
-        """The client's timeout: a response that arrives later is ignored."""
+        """Simulate the client's timeout. A response that arrives later is ignored."""
         self.done.set()
 
     @property
@@ -66,7 +66,7 @@ class ClientConnection:
         return connection
 
     def prepare(self, ids: Sequence[str]) -> Attempt:
-        """The next request of this connection, for `write`."""
+        """Create the next request of this connection, to pass to `write`."""
         attempt = Attempt(ids, self.address, len(self._attempts), SimClock().wall_ms(), trio.current_time())
         self._attempts.append(attempt)
         return attempt

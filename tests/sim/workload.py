@@ -1,9 +1,9 @@
-"""The clients of a simulation: the library's own producers and consumers, and the history of what they saw.
+"""The plain workload: the client library's producers and consumers, and the history of what they observed.
 
-The load comes in bursts: what queues up together travels together, quiet stretches cost little, and batches of every
-size occur. Beside the senders there are consumers of one group (some of them slow), *tailers* that read each queue
-from its beginning through changing replicas, and *watchers* that commit offsets and ask again and again what the
-cluster says about offsets and queue ends. A send that ended unknown is at times repeated with the same message.
+Messages are sent in bursts, so that batches of every size occur and idle periods cost little. Alongside the senders run
+the consumers of one group (some of them slow), pop consumers, *tailers* that read each queue from its start through
+random replicas, and *watchers* that commit offsets and poll the committed offsets and queue ends. A send with an
+unknown outcome is sometimes retried with the same message.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ READ_DEADLINE_S = 60.0
 WATCH_EVERY_S = 2.0
 TAIL_EVERY_S = 1.0
 HEAD_BYTES = 20
-"""Of a drill's body; the smallest that proves itself."""
+"""The size of the smallest self-verifying drill body."""
 FILLER = bytes(4096) + bytes(at % 251 + 1 for at in range(4096))
-"""Zeros first: whole sectors of them, so that rot can look like a torn write."""
+"""Starts with whole sectors of zeros, so that corruption can look like a torn write."""
 ONCE, FRESH = 1_000, 10_000
-"""Numbers of the producers that are no part of the load."""
+"""Numbers of the special producers that are not part of the load."""
 DELIVERY_BAR_S = 60.0
-"""After healing everything acknowledged has been handed to a consumer within this."""
+"""Time after healing within which every acknowledged message must reach a consumer."""
 
 
 def queue_id(queue: Queue) -> QueueId:
@@ -50,18 +50,18 @@ def queue_id(queue: Queue) -> QueueId:
 
 
 def full_body(value: Value, size: int) -> bytes:
-    """A drill's body, then filler."""
+    """Return a drill body for `value`, padded with filler to `size` bytes."""
     return make_body(value, HEAD_BYTES) + FILLER[: size - HEAD_BYTES]
 
 
 def value_of(body: bytes) -> Value | None:
-    """The value that a body proves, or None."""
+    """Return the value that a body encodes, or None if the body is invalid."""
     rest = body[HEAD_BYTES:]
     return read_body(body[:HEAD_BYTES]) if rest == FILLER[: len(rest)] else None
 
 
 class _Sender:
-    """One producer: a number, a sequence, and the queues it writes to in turn."""
+    """One numbered producer, which sends a sequence of values to its queues in round-robin order."""
 
     def __init__(self, load: Workload, number: int, producer: Producer, queues: Sequence[Queue]) -> None:
         self.number, self.producer, self.queues = number, producer, queues
@@ -70,7 +70,7 @@ class _Sender:
         self._rng = random.Random(f"{load.world.plan.seed}/sender/{number}")
 
     async def send_one(self) -> bool:
-        """Send the next value; True when it was acknowledged."""
+        """Send the next value and return whether it was acknowledged."""
         history = self._load.history
         value = Value(self.number, self.next_sequence)
         queue = self.queues[self.next_sequence % len(self.queues)]
@@ -81,14 +81,14 @@ class _Sender:
         while True:
             receipt = None
             try:
-                # The library ends at its caller's deadline; the run itself has one, so this one has to be said.
+                # The library uses its caller's deadline, and the whole run has a long one, so set this one here.
                 with trio.move_on_after(self._load.world.plan.client_timeout_s):
                     receipt = await self.producer.send(message, queue=queue)
                 if receipt is None:
                     raise SendUnknown("cancelled at the deadline", id=message.id)
             except NotStored:
                 history.client_errors += 1
-                # Surely not stored by this attempt; an earlier one that ended unknown may still be.
+                # This attempt was not stored, but an earlier one with an unknown outcome may have been.
                 if value not in history.repeated:
                     history.end(value, SendOutcome.FAILED)
                 return False
@@ -111,7 +111,7 @@ class _Sender:
             return True
 
     async def run(self, stop: trio.Event) -> None:
-        """Bursts until `stop`; returns when the last send has its outcome."""
+        """Send bursts until `stop` is set, then wait for the outstanding sends."""
         plan = self._load.world.plan
         async with trio.open_nursery() as sends:
             while not stop.is_set():
@@ -121,7 +121,7 @@ class _Sender:
 
 
 class Workload:
-    """Producers, consumers, tailers, watchers; opened once the cluster answers."""
+    """The producers, consumers, tailers and watchers of one run."""
 
     def __init__(self, world: World, stack: AsyncExitStack) -> None:
         self.world = world
@@ -150,7 +150,7 @@ class Workload:
             )
             self._clients.append(await self._stack.enter_async_context(client))
         self.queues = await self._created()
-        # One that falls silent at once: tables must remember it through every restart (S7).
+        # This producer sends only once. Its deduplication state must survive every restart (S7).
         async with self._clients[1].producer("sim-once") as producer:
             await _Sender(self, ONCE, producer, self.queues).send_one()
         for number in range(plan.producers):
@@ -165,7 +165,7 @@ class Workload:
                 await trio.sleep(0.2)
 
     async def run(self, readers: trio.Nursery) -> None:
-        """Load until `stop`; returns when every send that was begun has ended. Readers go on in their nursery."""
+        """Run the load until `stop` is called and all sends have completed. Consumers continue in `readers`."""
         plan = self.world.plan
         if "consumers" not in plan.without:
             for number in range(plan.consumers):
@@ -211,7 +211,7 @@ class Workload:
             await consumer.run(handle, concurrency=4)
 
     async def _pop(self, number: int, *, task_status: trio.TaskStatus[None]) -> None:
-        """Take messages one by one; some are dropped as by a consumer that dies, and come again to somebody."""
+        """Pop messages one at a time, and abandon some as a crashed consumer would, so that they are redelivered."""
         rng = random.Random(f"{self.world.plan.seed}/popper/{number}")
         client = self._clients[number % len(self._clients)]
         async with client.pop(TOPIC, group=POPPING, start=Start.FIRST, invisible=POP_INVISIBLE_S) as consumer:
@@ -234,7 +234,7 @@ class Workload:
                     self.history.client_errors += 1
 
     async def _tail(self) -> None:
-        """Each queue from its beginning, a little at a time, through the leader or a replica by chance."""
+        """Read each queue from its start in small batches, from the leader or a random replica."""
         at = dict.fromkeys(self.queues, 0)
         rng = random.Random(f"{self.world.plan.seed}/tailer")
         async with self._clients[1].pull() as consumer:
@@ -255,7 +255,7 @@ class Workload:
                         at[queue] = batch.next_offset
 
     async def _watch(self, group: str, moves: bool) -> None:
-        """Ask for committed offsets and queue ends, one question at a time; `moves`: commit the end before."""
+        """Poll committed offsets, one request at a time. With `moves`, commit the queue's end offset first."""
         rng = random.Random(f"{self.world.plan.seed}/watcher/{group}")
         async with self._clients[1].pull(group) as consumer:
             while not self._stop.is_set():
@@ -264,14 +264,14 @@ class Workload:
                     await self._request(consumer, group, rng.choice(self.queues), moves=moves)
 
     async def _request(self, consumer: PullConsumer, group: str, queue: Queue, *, moves: bool) -> None:
-        """One look at one offset. Errors are counted, not judged."""
+        """Query one committed offset. Errors are counted but are not violations."""
         history, named = self.history, queue_id(queue)
         try:
             if moves:
                 _, end = await consumer.bounds(queue)
                 history.told_ends[named].append(end)
                 await consumer.commit({queue: end})
-                history.reported_offsets[group, named].append(end)  # the answer says that it is applied
+                history.reported_offsets[group, named].append(end)  # a successful response means that it is applied
             reported = await consumer.committed(queue)
         except TrimqError:
             history.client_errors += 1
@@ -279,7 +279,7 @@ class Workload:
         if reported is not None:
             history.reported_offsets[group, named].append(reported)
 
-    # -- the end --------------------------------------------------------------------------------------------------
+    # -- final checks ---------------------------------------------------------------------------------------------
 
     async def send_fresh(self, bar_s: float) -> bool:
         """Send one new message to each group, and return whether each was acknowledged within `bar_s` seconds."""
@@ -294,7 +294,7 @@ class Workload:
         return True
 
     async def all_delivered(self) -> bool:
-        """Wait until the consumers have got everything that was acknowledged; False when they do not."""
+        """Give the push consumers time to receive every acknowledged message. Return False if the plan omits them."""
         if "consumers" in self.world.plan.without:
             return False
         history = self.history
@@ -303,7 +303,7 @@ class Workload:
         return True
 
     async def all_popped(self) -> bool:
-        """The same for those who pop: nothing stays invisible."""
+        """Like `all_delivered`, for the pop consumers."""
         if "poppers" in self.world.plan.without:
             return False
         history = self.history
@@ -312,7 +312,7 @@ class Workload:
         return True
 
     async def read_everything(self) -> None:
-        """Every queue from its first offset to its end through every node, into the history."""
+        """Read every queue in full from every node, and record the results in the history."""
         async with self._clients[1].pull() as consumer:
             for queue in self.queues:
                 named = queue_id(queue)
@@ -332,8 +332,8 @@ class Workload:
                             else:
                                 found.update((m.offset, value_of(m.body)) for m in batch.messages)
                                 offset = batch.next_offset
-                            # The read may be what finds rot: then the replica is installed anew, from peers that have
-                            # removed more. Retention may go on meanwhile too.
+                            # The read may have found corruption, in which case the replica is reinstalled from peers
+                            # that may retain less. Retention also keeps running.
                             replica = self.world.replica(node, queue.group) or replica
                             first = max(first, self._first_offset(replica, queue))
                             offset = max(offset, first)

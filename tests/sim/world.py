@@ -1,4 +1,4 @@
-"""The simulated cluster (`trimq.sim`) of one plan, with what the oracle and the nemesis need to know about it."""
+"""The simulated cluster (`trimq.sim`) of one plan, with the extra state that the oracle and the nemesis need."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ __all__ = ["CLIENT_IP", "NAMESRV", "SimClock", "SimNode", "World"]
 
 
 class World(Simulation):
-    """Everything there is in one run."""
+    """The cluster, plan and oracle of one run."""
 
     def __init__(
         self,
@@ -47,15 +47,15 @@ class World(Simulation):
         self.plan, self.oracle = plan, oracle
         self.kills = 0
         self.deaths: list[tuple[float, str, bool]] = []
-        """When a node was killed, its name, and whether it lost power."""
+        """The time, node name and power-loss flag of each kill."""
         self.clock_steps: list[float] = []
-        """When a wall clock was set."""
+        """The times at which a wall clock was stepped."""
         self._lineages: dict[str, int] = {}
         oracle.disk_of = self._disk_of
         oracle.lineage_of = self.lineage
 
     def dying(self, node: SimNode) -> None:
-        """Count what a crash hits."""
+        """Count the coverage states that this crash reaches."""
         reached = self.oracle.reached
         for replica in node.broker.replicas if node.broker is not None else ():
             assert isinstance(replica.replicator, RaftReplicator)
@@ -70,7 +70,7 @@ class World(Simulation):
             reached["crash with unsynced bytes"] += 1
 
     def lineage(self, group: str) -> int:
-        """Of the group's log; 0 before it is formed."""
+        """Return the lineage of a replica group's log, or 0 before the group is formed."""
         if not self._lineages.get(group):
             for node in self.nodes:
                 replica = self.replica(node, group)

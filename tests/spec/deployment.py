@@ -1,7 +1,7 @@
-"""A simulated cluster as an operator reaches it: through clients, and through the `trimq` command line.
+"""A simulated cluster, accessed as an operator would: through clients and the `trimq` command line.
 
-Commands and tools expect a process of their own. `simulated_tools` redirects the few places where they reach the real
-stage (event loop, sockets, threads), so that they run unchanged inside the simulation.
+Commands and tools expect their own process. `simulated_tools` and `Deployment.command` patch the few places where they
+use the real event loop, sockets or threads, so that they run unchanged inside the simulation.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Deployment:
         self._clients = 0
 
     async def start_another(self, groups: int) -> Deployment:
-        """An empty cluster on a network of its own, in the same simulated time."""
+        """Start an empty cluster on a separate network, in the same simulated time."""
         sim = self.sim
         other = Deployment(
             Simulation(sim.clock, sim.trace, sim.nursery, f"{sim.seed}+", self.setup.settings(groups)), self.setup
@@ -101,7 +101,7 @@ class Deployment:
             await node.kill()
 
     async def wait_ready(self, groups: list[str]) -> None:
-        """Wait until these replica groups have a leader and all their replicas, and the name server knows it."""
+        """Wait until these replica groups have a leader and all their replicas, and have registered their routes."""
 
         def ready() -> bool:
             replicas = [self.sim.replica(node, group) for node in self.sim.nodes for group in groups]
@@ -112,7 +112,7 @@ class Deployment:
         await trio.sleep(0.3)
 
     def add_disk(self, node: SimNode) -> None:
-        """For the first replica group that is created by command."""
+        """Give a node a disk for the first replica group that a command creates."""
         rng = random.Random(f"{self.sim.seed}/{node.name}/added")
         disk = SimDisk(self.sim.clock, rng, latency_s=0.0005, jitter_s=0.0005, segment_bytes=SEGMENT_BYTES)
         node.disks["broker-a.group-1"] = disk
@@ -142,7 +142,7 @@ class Deployment:
             stack.enter_context(redirect_stderr(stderr))
             stack.enter_context(patch.object(os, "environ", {"NAMESRV_ADDR": NAMESRV, **login}))
             stack.enter_context(patch.object(TrioNetwork, "connect", self.sim.clients().connect))
-            stack.enter_context(patch.object(trimq, "connect", connect))  # first: it is loaded lazily, from the next
+            stack.enter_context(patch.object(trimq, "connect", connect))  # first: it lazily imports the next target
             stack.enter_context(patch.object(trimq.client.client, "connect", connect))
             try:
                 with patch.object(trio, "run", deferred.append):
@@ -160,7 +160,7 @@ class Deployment:
 
 @contextmanager
 def simulated_tools() -> Iterator[None]:
-    """Keep threads, syncs and the tier inside the simulation, and turn down what costs CPU while nothing happens."""
+    """Keep threads, fsyncs and the tier inside the simulation, and reduce the CPU cost of an idle cluster."""
 
     async def in_place(function: Any, *args: Any, **_: Any) -> Any:
         await trio.lowlevel.checkpoint()
@@ -177,7 +177,7 @@ def simulated_tools() -> Iterator[None]:
 
     with (
         patch.object(WorkerPool, "__init__", small_pool),
-        patch.object(member_changes, "BALANCE_S", 1e6),  # leaders change only when a step says so
+        patch.object(member_changes, "BALANCE_S", 1e6),  # only steps may change leaders
         patch.object(anyio.to_thread, "run_sync", in_place),
         patch.object(trio.to_thread, "run_sync", in_place),
         patch.object(os, "fsync", lambda _: None),

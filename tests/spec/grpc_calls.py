@@ -43,7 +43,7 @@ class GrpcCaller:
 
     @asynccontextmanager
     async def channel(self, queue: pb.MessageQueue | None = None) -> AsyncIterator[GrpcChannel]:
-        """Connect to the queue's broker, or to the name server."""
+        """Connect to the queue's broker, or to the name server if `queue` is None."""
         address = queue.broker.endpoints.addresses[0] if queue else pb.Address(host=NAMESRV_IP, port=9876)
         try:
             stream = await self._network.connect(address.host, address.port)

@@ -1,4 +1,4 @@
-"""Members of consumer groups. Each reports its deliveries to the model, and handles them as the model says."""
+"""Members of consumer groups. Each reports its deliveries to the model and handles them as the model directs."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ def member_of(deployment: Deployment, model: Model, sub: Subscription, host: str
 
 
 class Member:
-    """One process on a host of its own."""
+    """A consumer process on its own host."""
 
     def __init__(self, deployment: Deployment, model: Model, sub: Subscription, host: str) -> None:
         self.quota = float("inf")
-        """It takes so many more messages. Whatever it has prefetched stays unhandled."""
+        """How many more messages it handles. Any others that it has prefetched stay unhandled."""
         self.hangs = False
-        """It takes the next message and never finishes."""
+        """If set, its handler blocks forever on the next message."""
         self._deployment, self._model, self._sub, self._host = deployment, model, sub, host
         self._network = deployment.sim.net.boot(host)
         self._scope = trio.CancelScope()
@@ -59,7 +59,7 @@ class Member:
             self._scope.cancel()
 
     async def commit(self) -> None:
-        """Make the cluster's offsets current."""
+        """Commit the member's offsets."""
 
     async def change(self, name: str, subscribed: bool, start: str | None = None) -> None:
         """Subscribe to a lite topic, or unsubscribe."""
@@ -89,7 +89,7 @@ class Member:
 
 
 class LibraryMember(Member):
-    """`mq.subscribe` or `mq.pop`."""
+    """A member that uses the client library: `mq.subscribe`, `mq.pop` or `mq.lite`."""
 
     async def commit(self) -> None:
         if self._sub.mode in PUSH:
@@ -149,7 +149,7 @@ class LibraryMember(Member):
 
 
 class GrpcMember(Member):
-    """A simple consumer. It leaves the limit of attempts to the broker."""
+    """A gRPC simple consumer. It relies on the broker to limit attempts."""
 
     _quiet_at = 0.0
 
@@ -162,8 +162,8 @@ class GrpcMember(Member):
         await super().crash()
 
     async def wait_for_burials(self) -> None:
-        """The broker learns that a last attempt has failed only when the message is visible again."""
-        while trio.current_time() < self._quiet_at:  # noqa: ASYNC110  (it may be moved meanwhile)
+        """The broker detects a failed last attempt only when the message becomes visible again."""
+        while trio.current_time() < self._quiet_at:  # noqa: ASYNC110  (the deadline may move)
             await trio.sleep_until(self._quiet_at)
 
     def _caller(self) -> GrpcCaller:

@@ -1,10 +1,11 @@
-"""The specification: which subscription is owed which message.
+"""The model of the specification: which messages must be delivered to which subscription.
 
-Plain dictionaries and lists, and no import from the product. Steps report what they asked for and consumers what they
-received; a method raises `Violation` when that contradicts the model.
+It uses plain dictionaries and lists, and imports nothing from trimq. Steps report their requests and consumers report
+their deliveries. A method raises `Violation` when a report contradicts the model.
 
-A subscription is *owed* a message until it is acknowledged, dead-lettered, expired or deleted. It *tolerates* one where
-trimq promises at-least-once delivery only: after a crash, or when two operations race. Nothing else may be delivered.
+A subscription is *owed* a message (a `Debt`) until it is acknowledged, dead-lettered, expired or deleted. It
+*tolerates* a delivery where trimq guarantees only at-least-once: after a crash, or when two operations race. Nothing
+else may be delivered.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ class Topic:
     messages: list[Message] = field(default_factory=list)
     table: dict[str, Message] = field(default_factory=dict)
     young: bool = True
-    """All its queues still begin at offset 0."""
+    """Whether all its queues still start at offset 0."""
     deleted: bool = False
 
 
@@ -70,17 +71,17 @@ class Message:
     tombstone: bool = False
     due: float = -inf
     visible_by: float = -inf
-    """It enters its queue between `due` and this time."""
+    """The message enters its queue between `due` and this time."""
     awaits_check: bool = False
     expires: float = inf
     kept_until: float = inf
-    """From then on retention, compaction or an operator may have removed it."""
+    """After this time, retention, compaction or an operator may have removed the message."""
     dropped: bool = False
-    """It is kept for the subscriptions that are owed it, but perhaps not for new ones."""
+    """The message is kept for the subscriptions that are owed it, but new ones may not receive it."""
     sequence: tuple[str, int] | None = None
     """Messages with the same (key, layout) are delivered in order."""
     irregular: bool = False
-    """It was stored twice, or its queue was hidden: any subscription may see it again."""
+    """The message was stored twice or its queue was hidden, so any subscription may receive it again."""
 
     def __str__(self) -> str:
         return f"message {self.number} of {self.topic.name}"
@@ -109,32 +110,33 @@ class Subscription:
     online_since: float | None = None
     owed: dict[int, Debt] = field(default_factory=dict)
     tolerated: dict[int, float] = field(default_factory=dict)
-    """Message number -> until when."""
+    """The time until which a delivery is tolerated, by message number."""
     letters: list[int] = field(default_factory=list)
     """Dead letters that were not redriven."""
     handled: list[int] = field(default_factory=list)
     uncommitted: list[int] = field(default_factory=list)
-    """Handled by the current member."""
+    """Messages handled by the current member."""
     skipped: int = 0
     """Messages that are not owed, but count as lag until a member has read past them."""
     via_follower: bool = False
-    """Its member has lived through an election, and may pop through a replica that forwards to the leader."""
+    """Its member was online during an election, and may pop through a replica that forwards to the leader."""
     orphaned_until: float = 0
-    """The leader holds such a pop on after the member has left, and what it takes uses an attempt."""
+    """Until then the leader may hold a forwarded pop of a departed member. A message that it leases loses an attempt.
+    """
     unordered_until: float = 0
-    """The same for an unordered pop of a logical queue: what it takes is released, and so loses its place."""
+    """The same for an unordered pop of a logical queue. A message that it leases is released and may be reordered."""
     reset_at: float = -inf
-    """When it was last moved, by a reset or by the recreation of its topic."""
+    """When its offsets were last moved, by a reset or by the recreation of its topic."""
     repeats_until: float = 0
-    """Until then its current member may get any message twice."""
+    """Until this time, its current member may receive any message twice."""
     stranded: int = 0
-    """Letters that were redriven after their topic was deleted. They count as lag, and only a push member gets them."""
+    """Dead letters redriven after their topic was deleted. They count as lag, and only a push member receives them."""
     unconfirmed: bool = False
-    """Its topic was recreated and no member has read the new one, so the cluster may know no start for it."""
+    """Its topic was recreated and no member has read the new one, so the cluster may have no start offset for it."""
     lite_topics: set[str] = field(default_factory=lambda: set(LITE_TOPICS))
-    """Those that a lite member subscribes to. The group is owed the others too, and gets them when it subscribes."""
+    """The lite topics that its member subscribes to. Messages of the others stay owed until it subscribes to them."""
     arriving: set[int] = field(default_factory=set)
-    """Messages that may have been on their way to the member when it unsubscribed."""
+    """Messages that may have been in flight to the member when it unsubscribed."""
 
     @property
     def online(self) -> bool:
@@ -151,7 +153,7 @@ class Subscription:
             self.tolerated[number] = max(until, self.tolerated.get(number, 0))
 
     def forgive(self, numbers: Iterable[int], until: float = inf) -> None:
-        """These are not owed any more, but may still arrive."""
+        """Mark these messages as no longer owed, but still tolerated."""
         for number in list(numbers):
             self.owed.pop(number, None)
             self.tolerate([number], until)
@@ -190,7 +192,7 @@ class Model:
             sub.unconfirmed, sub.reset_at = sub.source == name, self.now()
 
     def purge(self, name: str) -> None:
-        """Delete what is in the topic's queues. Delayed messages and copies that wait for a retry stay."""
+        """Delete the messages in the topic's queues. Delayed messages and pending retries remain."""
         topic = self.topics[name]
         topic.young = False
         purged = [message for message in topic.messages if message.due < self.now() + RACE_S]
@@ -205,10 +207,10 @@ class Model:
                     sub.tolerate([message.number])
 
     def let_go(self, topic: Topic, *, hidden: bool = False) -> None:
-        """The cluster found some queues fully consumed and dropped them. Existing debts stay."""
+        """Record that the cluster dropped some fully consumed queues. Existing debts remain."""
         topic.young = False
         for sub in self._readers(topic):
-            if hidden and sub.mode == "broadcast":  # the cluster does not know what it has read
+            if hidden and sub.mode == "broadcast":  # the cluster does not track its offsets
                 sub.forgive(number for number, debt in sub.owed.items() if debt.message.topic is topic)
         for message in topic.messages:
             if message.due < self.now() + RACE_S:
@@ -230,7 +232,7 @@ class Model:
         return message
 
     def refusal(self, message: Message) -> str:
-        """The reason why the cluster must refuse this message; empty if it must accept it."""
+        """Return the reason why the cluster must refuse this message, or "" if it must accept it."""
         topic = message.topic
         if topic.deleted:
             return "the topic does not exist"
@@ -243,7 +245,7 @@ class Model:
         return ""
 
     def store(self, message: Message) -> None:
-        """Call it before sending, since a delivery can overtake the receipt."""
+        """Record a message. Call this before sending it, because a delivery can arrive before the receipt."""
         self.log(f"{self.now():8.3f}     {message}")
         self.messages[message.number] = message
         message.topic.messages.append(message)
@@ -253,14 +255,14 @@ class Model:
             sub.skipped += sub.source == message.topic.name and not sub.reads(message.topic)
 
     def confirm(self, message: Message) -> None:
-        """The send succeeded."""
+        """Record that the send succeeded."""
         if message.topic.kind == "compacted":
             if older := message.topic.table.get(message.key):
                 older.kept_until = self.now()
             message.topic.table[message.key] = message
 
     def withdraw(self, message: Message) -> None:
-        """The send was refused or recalled: nobody may have seen the message, and nobody will."""
+        """Record that the send was refused or recalled. The message must never be delivered, before or after."""
         del self.messages[message.number]
         if message in message.topic.messages:
             message.topic.messages.remove(message)
@@ -282,7 +284,7 @@ class Model:
                 self._start(sub, topic, "first" if by_age else start)
                 if by_age and not topic.young:
                     sub.forgive([number for number, debt in sub.owed.items() if debt.message.due < self.now() + 1])
-        elif sub.unconfirmed and mode in GRPC and mode not in LITE:  # gRPC cannot ask for the first message
+        elif sub.unconfirmed and mode in GRPC and mode not in LITE:  # gRPC cannot start at the first message
             sub.forgive(sub.owed)
         if sub.unconfirmed and sub.start == "last":
             sub.forgive(number for number, debt in sub.owed.items() if debt.message.due < self.now() + 1)
@@ -345,9 +347,9 @@ class Model:
                     sub.tolerate([number])
         self._start(sub, topic, to)
         sub.reset_at = self.now()
-        if sub.online:  # the member is told by the broker's request and by its next pull, and may obey both
+        if sub.online:  # the member may apply the reset twice: on notification and on its next pull
             sub.tolerate(sub.owed, self.now() + 1)
-            if sub.mode in PUSH:  # so it may also repeat what is sent between the two
+            if sub.mode in PUSH:  # so messages sent between the two may also repeat
                 sub.repeats_until = max(sub.repeats_until, self.now() + 1)
 
     def _start(self, sub: Subscription, topic: Topic, start: str) -> None:
@@ -375,7 +377,7 @@ class Model:
     # Deliveries
 
     def deliver(self, group: str, number: int, attempt: int, topic: str, tag: str | None, text: str) -> str:
-        """Check one delivery. Returns what the consumer does now: "ack", "fail", "reject" or "release"."""
+        """Check one delivery, and return the consumer's next action: "ack", "fail", "reject" or "release"."""
         sub, message, now = self.subscriptions[group], self.messages.get(number), self.now()
         self.log(f"{now:8.3f}     {group} gets message {number}, attempt {attempt}")
         if message is None:
@@ -437,19 +439,19 @@ class Model:
         return "ack"
 
     def outcome_lost(self, group: str, number: int, error: str) -> None:
-        """The cluster did not confirm an acknowledgement, a retry or a dead letter."""
+        """Record that the cluster did not confirm an acknowledgement, a retry or a dead letter."""
         sub, message = self.subscriptions[group], self.messages[number]
         if not (self.disturbed or number in sub.tolerated or message.topic.deleted or self._optional(message)):
             raise Violation("outcome", f"{group} could not settle {message}: {error}")
         sub.tolerate([number])
 
     def pending(self, sub: Subscription) -> list[Debt]:
-        """The debts that the cluster must still deliver."""
+        """Return the debts that the cluster must still deliver."""
         return [debt for debt in sub.owed.values() if not self._optional(debt.message)]
 
     def lag(self, sub: Subscription) -> tuple[int, int]:
-        """The lowest and the highest correct lag."""
-        if sub.online and len(sub.lite_topics) < len(LITE_TOPICS):  # what it tolerates may wait for a subscriber too
+        """Return the lowest and the highest correct lag."""
+        if sub.online and len(sub.lite_topics) < len(LITE_TOPICS):  # tolerated messages may be pending too
             return 0, len(sub.owed) + 2 * len(sub.tolerated) + sub.stranded
         if sub.online:
             return 0, len(self.pending(sub)) + sub.stranded
@@ -463,11 +465,11 @@ class Model:
         sub.letters.append(number)
 
     def may_be_dead(self, debt: Debt) -> bool:
-        """Lost deliveries may have used up its attempts."""
+        """Return whether lost deliveries may have used up the message's attempts."""
         return debt.highest > MAX_ATTEMPTS
 
     def compare_letters(self, sub: Subscription, found: list[tuple[int, str]]) -> str:
-        """How these (number, topic) differ from the group's open dead letters; empty if they agree."""
+        """Describe how the (number, topic) pairs differ from the group's open dead letters, or return ""."""
         have = Counter(number for number, _ in found)
         for number, topic in found:
             if number not in self.messages or topic != self.messages[number].topic.name:
@@ -506,16 +508,16 @@ class Model:
     # Failures and copies
 
     def disturb(self, disturbed: bool) -> None:
-        """Call it when a machine fails, and again when the cluster has recovered."""
+        """Call with True when a machine fails, and with False when the cluster has recovered."""
         self.disturbed = disturbed
         if disturbed:
             self._waiting = [message for message in self.messages.values() if not self._visible(message)]
         for message in self._waiting:
-            pause = 35 if message.awaits_check else 0  # a producer answers checks again after its next heartbeat
+            pause = 35 if message.awaits_check else 0  # checks resume after the producer's next heartbeat
             message.visible_by = max(message.visible_by, self.now() + pause + TIMER_LAG_S)
         for sub in self.subscriptions.values():
             if sub.online:
-                if sub.mode in PUSH:  # only a later commit tells a new leader that the member has followed a reset
+                if sub.mode in PUSH:  # a new leader repeats a reset until the member commits again
                     sub.repeats_until = sub.reset_at + RESET_S
                 sub.via_follower = True
                 self._lose_responses(sub)
@@ -527,12 +529,12 @@ class Model:
             debt.lowest, debt.highest = 1, debt.highest + 1
 
     def copied(self) -> None:
-        """The cluster was replaced by a copy, which holds offsets and no messages in flight."""
+        """Record that the cluster was replaced by a copy, which has the offsets but no in-flight state."""
         for sub in self.subscriptions.values():
             self._resume_at_offsets(sub)
 
     def _resume_at_offsets(self, sub: Subscription) -> None:
-        """An offset stays below the oldest message in flight, so that one and all after it come again."""
+        """Tolerate redelivery from the oldest message in flight, which the committed offset does not pass."""
         if sub.mode in LITE and sub.owed:  # it may have finished later messages of other lite topics
             sub.tolerate(sub.handled)
         if sub.tolerated or any(debt.seen or debt.highest > 1 or not debt.in_order for debt in sub.owed.values()):
@@ -541,7 +543,7 @@ class Model:
     # Contents
 
     def compare_contents(self, topic: Topic, found: list[int]) -> str:
-        """How the stored message numbers differ from the topic's; empty if they agree."""
+        """Describe how the stored message numbers differ from the model's, or return ""."""
         have, known = Counter(found), {message.number: message for message in topic.messages}
         if unknown := sorted(have.keys() - known.keys()):
             return f"{topic.name} holds message {unknown[0]}, which was refused, recalled or deleted"
@@ -564,5 +566,5 @@ class Model:
         return min(message.expires, message.kept_until) <= self.now() + RACE_S
 
     def _held_for(self, sub: Subscription) -> float:
-        """For how long a member may hand out a message that it has fetched."""
+        """Return how long a member may still deliver a message that it has prefetched."""
         return inf if sub.mode in ("ordered", "broadcast") else 2.0 if sub.mode in ("push", "pop-ordered") else RACE_S

@@ -1,4 +1,4 @@
-"""Bugs that the specification must find: one for each kind of fault that the broker's model is there to prevent."""
+"""Planted bugs that the specification must find, one for each class of error that the broker's design prevents."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def planted(seed: int) -> Callable[[Any], None]:
 
 @planted(seed=74)
 def start_is_guessed() -> Any:
-    """A queue without an offset starts wherever the client likes, also if it was added after the subscription."""
+    """The client picks the start of a queue with no committed offset, even one added after the subscription."""
     return patch.object(SubscriptionRegistry, "start", lambda *_: None)
 
 
@@ -62,13 +62,13 @@ def release_uses_an_attempt() -> Any:
 
 @planted(seed=8)
 def topics_are_known_by_name() -> Any:
-    """Timers, half messages and retries of a deleted topic arrive in its successor."""
+    """Timers, half messages and retries of a deleted topic arrive in a new topic with the same name."""
     return patch.object(Topics, "deleted_after", lambda *_: False)
 
 
 @planted(seed=5)
 def copies_are_replayed() -> Any:
-    """A redrive strips all that a client may not send, so the copy forgets the topic that it came from."""
+    """A redrive strips all broker-owned properties, so the copy loses its original topic."""
     return patch.object(
         imports, "properties_for", lambda raw, topic, keep=(): properties.without(raw, *properties.BROKER_OWNED)
     )
@@ -76,7 +76,7 @@ def copies_are_replayed() -> Any:
 
 @planted(seed=70)
 def catalog_stays_local() -> Any:
-    """Consumer groups and subscriptions reach no other replica group."""
+    """Consumer groups and subscriptions are not propagated to other replica groups."""
 
     def without_groups(entries: Any) -> Any:
         async def listed(*args: Any) -> Any:
@@ -89,7 +89,7 @@ def catalog_stays_local() -> Any:
 
 @planted(seed=2)
 def grpc_has_its_own_key_rule() -> Any:
-    """A message group chooses among the queues of the replica group that the client happened to reach."""
+    """A gRPC message group is hashed only over the queues of the replica group that received the send."""
 
     def choose(self: KeyRouter, name: str, key: str) -> tuple[str, int]:
         return self._name, crc32(key.encode()) % self._tables.topics.get(name.encode()).write_count
@@ -99,7 +99,7 @@ def grpc_has_its_own_key_rule() -> Any:
 
 @planted(seed=39)
 def batches_skip_a_check() -> Any:
-    """One entrance has its own list of checks: a batch without keys gets into a compacted topic."""
+    """Batches skip one validation, so a batch without keys is accepted by a compacted topic."""
 
     def key(self: Pipeline, entrance: Any, topic: Any, message: Any, batch: Any) -> None:
         if not batch:

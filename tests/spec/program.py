@@ -31,7 +31,7 @@ class Program:
     """Seeds the simulator."""
 
     def __str__(self) -> str:
-        """A call of `check`, to paste into `test_regressions.py`."""
+        """Format the program as a call of `check`, to paste into `test_regressions.py`."""
         options = [f"{name}={value}" for name, value in vars(self.setup).items() if value != getattr(Setup, name)]
         arguments = [*map(repr, self.steps), *options, *([f"seed={self.seed}"] if self.seed else [])]
         return "check(\n" + "".join(f"    {argument},\n" for argument in arguments) + ")"
@@ -65,14 +65,14 @@ def explore(
     *,
     lite: bool = False,
 ) -> Result:
-    """Run the random program of a seed; with `lite`, one that has lite topics too."""
+    """Run the random program of a seed. With `lite`, the program also uses lite topics."""
     rng = random.Random(f"{seed}/program")
     setup = Setup(nodes=rng.choice((1, 1, 1, 3)), accounts=rng.random() < 0.2, tiered=rng.random() < 0.1)
     return _run(Program((), setup, seed), lambda stage: _draw(rng, stage, length, lite), patch, log)
 
 
 def _draw(rng: random.Random, stage: Stage, length: int, lite: bool) -> Iterator[Step]:
-    """Each program favours some kinds of steps and omits some rare ones, so that rare combinations come up."""
+    """Yield random steps. Each program favours some kinds and omits some rare ones, to reach rare combinations."""
     kinds = STEPS | LITE_STEPS if lite else STEPS
     if lite:
         yield from (CreateParent(queues=rng.choice((1, 2))), JoinLite(mode=rng.choice(LITE)))

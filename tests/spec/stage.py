@@ -15,9 +15,9 @@ from trimq.errors import TrimqError
 
 TOPICS = ("orders", "eu_orders", "eu_refunds")
 GROUPS = ("billing", "billing_eu", "billing_orders", "screens")
-"""Joined with a topic by `_`, the first three collide. "screens" is the broadcast group."""
+"""The first three collide when joined to a topic name with `_`. "screens" is the broadcast group."""
 PATIENCE_S = 70.0
-"""Longer than a client's route refresh plus a rebalance, and than a dead member's lock."""
+"""Longer than a client's route refresh plus a rebalance, and longer than a crashed member's lock lasts."""
 
 
 class Stage:
@@ -30,9 +30,9 @@ class Stage:
         self.ever_deleted: set[str] = set()
         self.recallable: list[tuple[Message, trimq.Receipt]] = []
         self.committed: set[str] = set()
-        """Ids of the messages whose commit the application has left to the check. It has forgotten all others."""
+        """Ids of the messages that the transaction check commits. It rolls back all others."""
         self.fifo: dict[str, bool] = {}
-        """The consumer groups that were configured for gRPC, and whether as ordered."""
+        """Whether each consumer group that was configured for gRPC is ordered."""
         self._routes_changed_at = 0.0
         self._nursery = deployment.sim.nursery
         self._clients: dict[str, OpenBlock] = {}
@@ -47,7 +47,7 @@ class Stage:
             await self.followers_current()
 
     async def followers_current(self) -> None:
-        """A follower learns that an entry is committed with the next heartbeat."""
+        """Wait for the next heartbeat, from which followers learn that an entry is committed."""
         if self.setup.nodes > 1:
             await trio.sleep(1)
 
@@ -64,7 +64,7 @@ class Stage:
         return await self._client("operator", self.deployment.connect)
 
     async def sender(self, *, fresh: bool = False) -> tuple[trimq.Client, trimq.Producer]:
-        """The long-lived sender, whose routes may be stale; or one that connected after the last change of queues."""
+        """Return the long-lived sender, whose routes may be stale, or with `fresh` one with current routes."""
 
         async def check(message: trimq.Received) -> trimq.Outcome:
             return trimq.Outcome.COMMIT if message.id in self.committed else trimq.Outcome.ROLLBACK
@@ -109,7 +109,7 @@ class Stage:
         member = self.members[group] = member_of(self.deployment, self.model, sub, host)
         vars(member).update(plan)
         await self._nursery.start(member.run)
-        await trio.sleep(0.2)  # a consumer that starts at the end does so with its first poll
+        await trio.sleep(0.2)  # a consumer that starts at the end fixes its start with its first poll
         return member
 
     async def rejoin(self, sub: Subscription) -> None:
@@ -117,7 +117,7 @@ class Stage:
             await self.join(sub.group, sub.source, sub.tag, sub.start, sub.mode)
 
     async def leave_if_stale(self, sub: Subscription) -> None:
-        """A member tells only the replica groups that it knows of when its lite topics change."""
+        """Stop a member with stale routes, because it sends lite topic changes only to replica groups in them."""
         if sub.online and sub.online_since < self._routes_changed_at:
             await self.leave(sub.group)
 
@@ -138,7 +138,7 @@ class Stage:
     # Checks
 
     async def eventually(self, rule: str, difference: Callable[[], Awaitable[str]], within: float = PATIENCE_S) -> None:
-        """Wait until `difference` returns an empty text."""
+        """Poll `difference` until it returns "". Raise `Violation` on timeout."""
         deadline, pause = trio.current_time() + within, 0.1
         while found := await difference():
             if trio.current_time() > deadline:
@@ -147,7 +147,7 @@ class Stage:
             pause = min(pause * 1.5, 3.0)
 
     async def settle(self, sub: Subscription) -> None:
-        """Wait until the group's member has had everything that it is owed."""
+        """Wait until the group's member has received every message that it is owed."""
 
         async def difference() -> str:
             if any(map(self.model.may_be_dead, self.model.pending(sub))):
@@ -168,7 +168,7 @@ class Stage:
         return "" if found == expected else f"the table {table.topic} holds {found}, not {expected}"
 
     async def check_open_table(self, name: str) -> None:
-        """A table is current after `sync`. If its topic was deleted meanwhile, it may raise instead."""
+        """Check that a table is current after `sync`. It may raise instead if its topic has been deleted."""
         table, topic = self.tables[name].value, self.model.topics.get(name)
         try:
             if topic is not None and topic.kind == "compacted":

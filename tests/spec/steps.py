@@ -1,8 +1,9 @@
 """The steps that programs are made of.
 
-To add one, write a class with the `@step` decorator. Each field lists the values that the generator draws from, the
-simplest first: that one is the default, and the shrinker tries it. `enabled` says whether the step makes sense now; a
-step that does not is skipped, so every part of a program is a program. `run` tells the model, then the cluster.
+To add a step, write a class with the `@step` decorator. Each field lists the values that the generator draws from. Put
+the simplest first, because it is the default and the shrinker tries it. `enabled` returns whether the step applies in
+the current state. Disabled steps are skipped, so any subsequence of a program is a valid program. `run` updates the
+model, then the cluster.
 """
 
 from __future__ import annotations
@@ -30,9 +31,9 @@ from trimq.grpc import rocketmq_pb2 as pb
 from trimq.sim.cluster import CLIENT_PORT, START_MS
 
 STEPS: dict[type[Step], float] = {}
-"""Each kind of step, and how often it is drawn."""
+"""The weight with which each kind of step is drawn."""
 LITE_STEPS: dict[type[Step], float] = {}
-"""Further kinds, for the programs with lite topics."""
+"""Additional steps for programs with lite topics."""
 
 
 class Step:
@@ -63,7 +64,7 @@ def step(weight: float, table: dict[type[Step], float] = STEPS) -> Callable[[typ
 
 
 def one_of(*values: object) -> Any:
-    """A field. A value that is listed twice is drawn twice as often."""
+    """Declare a field with these possible values. A value that is listed twice is drawn twice as often."""
     return field(default=values[0], metadata={"values": values})
 
 
@@ -139,7 +140,7 @@ class DeleteTopic(OnTopic):
 
 @step(2.5)
 class RecreateTopic(CreateTopic):
-    """Delete a topic and create it again at once, while timers or half messages may still wait for it."""
+    """Delete a topic and recreate it at once, while its timers or half messages may still be pending."""
 
     def enabled(self, stage: Stage) -> bool:
         topic = stage.model.topics.get(self.topic)
@@ -153,8 +154,9 @@ class RecreateTopic(CreateTopic):
 
 @step(2)
 class AddQueues(OnTopic):
-    """One more queue; a plain topic also spreads to all replica groups. A compacted topic's keys must stay put,
-    and a topic with lite topics only spreads.
+    """Add a queue, and extend a plain topic to all replica groups.
+
+    A compacted topic's keys must stay in their queues, and a parent of lite topics only gains replica groups.
     """
 
     def suits(self, topic: Topic, stage: Stage) -> bool:
@@ -183,7 +185,7 @@ class AddQueues(OnTopic):
 
 @step(1)
 class RemoveQueue(OnTopic):
-    """Close the last queue for writing, then for reading. The second is refused while a group is owed any of it."""
+    """Close the last queue for writing, then for reading, which is refused while it has unconsumed messages."""
 
     def suits(self, topic: Topic, stage: Stage) -> bool:
         return topic.kind in ("plain", "limited") and topic.queues > 1 and not stage.model.drained
@@ -289,7 +291,7 @@ class Send(Sending):
 
 @step(0.5)
 class SendInvalid(Sending):
-    """To a topic that does not exist, or else with a separator in a property."""
+    """Send to a topic that does not exist or, if it exists, with a separator in a property."""
 
     def enabled(self, stage: Stage) -> bool:
         return True
@@ -310,7 +312,7 @@ class SendBatch(Sending):
 
 @step(3)
 class SendAtomic(Sending):
-    """May be refused as a whole: the two queues have to be in one replica group."""
+    """Send to two topics atomically. This may be refused, because both queues must be in one replica group."""
 
     other: str = one_of(*TOPICS)
 
@@ -360,7 +362,7 @@ class Recall(Step):
 
 @step(2)
 class SendScheduled(Sending):
-    """A cron schedule whose only occurrence in this year is two seconds away."""
+    """Create a cron schedule whose only occurrence this year is in two seconds."""
 
     def suits(self, topic: Topic, stage: Stage) -> bool:
         return topic.kind != "compacted" and not stage.model.drained
@@ -467,7 +469,7 @@ class SendTombstone(OnTopic):
 
 @step(14)
 class Join(Step):
-    """Start a member. `source`, `tag` and `start` count only for a new group; the mode may change with every member."""
+    """Start a member. `source`, `tag` and `start` apply only to a new group, but each member may change the mode."""
 
     group: str = one_of(*GROUPS)
     mode: str = one_of("push", "ordered", "pop", "pop", "pop-ordered", "grpc", "grpc-fifo")
@@ -510,7 +512,7 @@ class RecreateParent(RecreateTopic):
 
 @step(12, LITE_STEPS)
 class JoinLite(Step):
-    """Start a member that consumes lite topics. Its group does so for good."""
+    """Start a member that consumes lite topics. Its group stays a lite group permanently."""
 
     group: str = one_of(*GROUPS[:-1])
     mode: str = one_of(*LITE)
@@ -586,7 +588,7 @@ class Leave(OnGroup):
 
 @step(2)
 class Crash(OnGroup):
-    """The member dies. If the group is offline, one starts, takes a message, and dies with it."""
+    """Crash the member. If the group is offline, first start a member that hangs on its first message."""
 
     def suits(self, sub: Subscription, stage: Stage) -> bool:
         return sub.online or (stage.can_join(sub.source, sub.mode) and not sub.unconfirmed)
@@ -674,7 +676,8 @@ class ToggleRight(OnTopic):
 
     def suits(self, topic: Topic, stage: Stage) -> bool:
         waiting = any(message.visible_by > trio.current_time() for message in topic.messages)
-        return stage.setup.accounts and (self.topic in stage.model.revoked or not waiting)  # checks need the right
+        # transaction checks need the right
+        return stage.setup.accounts and (self.topic in stage.model.revoked or not waiting)
 
     async def run(self, stage: Stage) -> None:
         revoked = stage.model.revoked
@@ -704,7 +707,7 @@ class AddReplicaGroup(Step):
 
 @step(0.7)
 class Drain(Step):
-    """Drain broker-b. If the command says that nothing is left there, remove it: no debt may go with it."""
+    """Drain broker-b, and optionally remove it once it is reported empty. No owed message may be lost."""
 
     remove: bool = one_of(False, True)
 
@@ -753,7 +756,7 @@ class Failure(Step):
 
 @step(0.4)
 class Restart(Failure):
-    """All machines lose their power."""
+    """All machines lose power."""
 
     async def fail(self, stage: Stage) -> None:
         for node in stage.deployment.sim.nodes:
@@ -780,12 +783,12 @@ class Failover(Failure):
 
 @step(0.6)
 class RebuildReplica(Failure):
-    """A replica loses its disk, copies the log from the others, and then leads."""
+    """A replica loses its disk, copies the log from the others, and then becomes the leader."""
 
     of: str = one_of("broker-a", "broker-b")
 
     def enabled(self, stage: Stage) -> bool:
-        # The first disk of a machine also remembers the replica groups that were created by command.
+        # A machine's first disk also records the replica groups that were created by command.
         return stage.setup.nodes > 1 and stage.model.replica_groups == ["broker-a", "broker-b"]
 
     async def fail(self, stage: Stage) -> None:
@@ -804,7 +807,7 @@ class RebuildReplica(Failure):
 
 @step(1.5)
 class FillSegment(Step):
-    """Write enough to close a segment in each replica group, so that the messages before it move to the tier."""
+    """Write enough to seal a segment in each replica group, so that earlier messages move to the tier."""
 
     def enabled(self, stage: Stage) -> bool:
         return stage.setup.tiered
@@ -821,7 +824,7 @@ class FillSegment(Step):
 
 @step(0.6)
 class Migrate(Step):
-    """Stop all clients, copy the cluster, shut it down, and go on with the copy."""
+    """Stop all clients, copy the cluster, shut it down, and continue with the copy."""
 
     by: str = one_of("backup", "mirror")
 
@@ -865,7 +868,7 @@ class Wait(Step):
 
 @step(1.5)
 class Settle(Step):
-    """Every member that is online gets all that it is owed, and every open table is current."""
+    """Wait until every online member has received all that it is owed, and check every open table."""
 
     async def run(self, stage: Stage) -> None:
         for group in stage.members:
@@ -891,7 +894,7 @@ class CheckLag(OnGroup):
 
 @step(0)
 class Finish(Step):
-    """Ends every program: all groups come online and settle, and nothing further arrives."""
+    """The last step of every program: all groups come online and settle, and no further message may arrive."""
 
     async def run(self, stage: Stage) -> None:
         model = stage.model

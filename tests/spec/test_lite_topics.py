@@ -1,4 +1,4 @@
-"""Lite topics on a simulated cluster: what the random programs do not cover."""
+"""Lite topic cases that the random programs do not cover, on a simulated cluster."""
 
 import json
 from datetime import UTC, datetime, timedelta
@@ -39,7 +39,7 @@ def simulated(**options):
 
 
 async def send(mq, *bodies, **fields):
-    """Each body goes to the lite topic that its first letter names."""
+    """Send each body to the lite topic named by its first letter."""
     return [await mq.send("chat", body, lite_topic=body[0], **fields) for body in bodies]
 
 

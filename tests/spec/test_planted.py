@@ -1,4 +1,4 @@
-"""The specification finds planted bugs, and shrinks what it finds."""
+"""The specification finds planted bugs and shrinks the failing programs."""
 
 import pytest
 
@@ -13,7 +13,7 @@ SEEDS_MAX = 200
 
 @pytest.mark.parametrize("name", PLANTED)
 def test_a_random_program_finds_the_bug(name: str) -> None:
-    """The first seed finds it, unless steps were changed since."""
+    """The recorded seed finds it at once, unless the steps have changed."""
     bug = PLANTED[name]
     results = (explore(seed, patch=bug.patch) for seed in range(bug.seed, bug.seed + SEEDS_MAX))
     found = next((result for result in results if result.violation is not None), None)

@@ -1,4 +1,4 @@
-"""A seeded share of the campaign that `python -m tests.spec` runs."""
+"""A fixed sample of the random programs that `python -m tests.spec` runs."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Shrunk programs that once differed from the model."""
+"""Regression tests: shrunk programs that exposed a difference from the model."""
 
 from tests.spec.program import check
 from tests.spec.steps import (

@@ -44,7 +44,7 @@ class ExpectedRefusal:
     kinds: tuple[str, ...]
     operations: tuple[str, ...]
     error: str
-    """A part of the error's text."""
+    """A substring of the error message."""
     reason: str
 
 
@@ -126,7 +126,7 @@ REFUSALS = [
 
 @dataclass
 class Trial:
-    """One cell: a new topic of one kind."""
+    """One cell of the table: an operation on a new topic of one kind."""
 
     deployment: Deployment
     mq: trimq.Client
@@ -440,7 +440,7 @@ async def _(trial: Trial) -> None:
 
 
 def try_all(kind: str) -> dict[str, str]:
-    """Operation -> the text of its refusal; empty if it works."""
+    """Return the error message of each operation on this kind of topic, or "" where it succeeds."""
     results: dict[str, str] = {}
 
     async def scenario(sim: Simulation) -> None:

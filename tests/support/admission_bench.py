@@ -1,8 +1,8 @@
-"""A replica without disk and network: an admission, a log in a list, and the steps of replicator and dispatcher by
-hand.
+"""A test bench for admission: a replica with an in-memory log and no disk or network.
 
-`take`, `commit`, `apply` are separate calls, so a test decides what is open, in flight, committed or applied at any
-moment. The dispatcher here checks what the real one relies on: queue offsets are dense, positions are the records' own.
+The test drives the replicator and the dispatcher by calling `take`, `settle` and `apply`, so it controls which writes
+are open, in flight, committed or applied. `apply` checks the invariants that the real dispatcher relies on: queue
+offsets are consecutive, and each record holds its own position.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ UNKNOWN = WriteOutcome(EntryFate.UNKNOWN, KnownLeader("n1", "10.0.0.2:10911", 2)
 
 
 class ManualClock:
-    """Wall time that a test sets."""
+    """A wall clock that the test sets."""
 
     def __init__(self, now_ms: int = 1_700_000_000_000) -> None:
         self.now_ms = now_ms
@@ -46,7 +46,7 @@ class ManualClock:
 
 
 class Client:
-    """Where answers go: decodes them."""
+    """A fake client connection that decodes and collects its responses."""
 
     def __init__(self) -> None:
         self.peer, self.local = "10.9.9.9:5000", "10.0.0.1:10911"
@@ -57,7 +57,7 @@ class Client:
         self._news = trio.Event()
 
     def close(self, *, lost: bool = True) -> None:
-        """The connection ends; `lost`: it breaks."""
+        """Close the connection, as broken if `lost` is true."""
         self.closed, self.lost = True, self.lost or lost
 
     def send(self, frame: bytes) -> None:
@@ -72,12 +72,12 @@ class Client:
         self._news.set()
 
     def respond(self, *, oneway: bool = False, is_trimq: bool = False) -> Response:
-        """The right to one answer; opaques count up from 1."""
+        """Return the `Response` handle for a new request. Opaques count up from 1."""
         self._opaque += 1
         return Response(self, self._opaque, 0, oneway=oneway, is_trimq=is_trimq)
 
     async def responded(self, count: int = 1) -> None:
-        """Until so many answers have come."""
+        """Wait until `count` responses have arrived."""
         while len(self.got) < count:
             self._news = trio.Event()
             await self._news.wait()
@@ -88,7 +88,7 @@ class Client:
 
 
 class Log:
-    """The log as the admission sees it: every entry in memory, cached or not as the test says."""
+    """An in-memory log for the admission. `cached` controls whether reads hit the cache."""
 
     lineage = 77
 
@@ -123,7 +123,7 @@ class Log:
 
 
 class Queues:
-    """Applied queue ends."""
+    """The end offsets of the queues, as applied."""
 
     def __init__(self) -> None:
         self.ends: dict[int, int] = {}
@@ -133,7 +133,7 @@ class Queues:
 
 
 class Keys:
-    """A key index that walks everything applied."""
+    """A key index that scans all applied entries."""
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
@@ -153,7 +153,7 @@ class Keys:
 
 
 class CountedIds:
-    """Unique ids that count up, 32 characters each."""
+    """Generates sequential unique ids of 32 characters."""
 
     def __init__(self, prefix: str) -> None:
         self._prefix = prefix
@@ -181,7 +181,7 @@ class Owner:
 
 
 class Replica:
-    """One replica; `lead()` makes it the leader."""
+    """One replica. Call `lead()` to make it the leader."""
 
     def __init__(self, *, segment_bytes: int = 16 << 20, config: AdmissionConfig | None = None, **window: int) -> None:
         self.clock = ManualClock()
@@ -205,12 +205,12 @@ class Replica:
     # --- replicator
 
     def lead(self) -> None:
-        """Become leader with everything applied: no-op, then admission."""
+        """Become the leader and apply the whole log, including the new term's no-op."""
         self.elect()
         self.apply()
 
     def elect(self, *, scan: bool = True) -> None:
-        """Become leader by scanning (applied, last]; the no-op is part of it, as with the real replicators."""
+        """Become the leader by appending a no-op and scanning the unapplied entries, as the real replicators do."""
         self.term += 1
         self.owner.leader = KnownLeader("n1", "10.0.0.2:10911", self.term)
         noop = seal_entry(
@@ -222,13 +222,13 @@ class Replica:
         self.admission.leader_term.begin_term(self.term, self.log.last)
 
     def elect_noop(self) -> None:
-        """An entry of the replicator's own while the open batch is empty."""
+        """Append a no-op from the replicator while the open batch is empty."""
         entry = seal_entry(kind=EntryKind.NOOP, prev=self.log.last, term=self.term, lineage=77, commit_hint=0)
         self.log.entries.append(entry)
         self.admission.leader_term.rebase(entry.id)
 
     def take(self) -> list[Entry]:
-        """The replicator takes everything there is."""
+        """Move all pending batches into the log, as the replicator would, and return their entries."""
         out: list[Entry] = []
         while self.admission.leader_term.in_flight.has_work():
             taken = self.admission.leader_term.in_flight.take(self.log.last, self.state.applied_index, 0.0, short=False)
@@ -237,11 +237,11 @@ class Replica:
         return out
 
     def settle(self, outcome: WriteOutcome = OK) -> None:
-        """Everything that was taken has this fate."""
+        """Complete all in-flight entries with `outcome`."""
         self.admission.leader_term.in_flight.settle(lambda _: outcome)
 
     def apply(self, up_to: int | None = None) -> None:
-        """The dispatcher catches up."""
+        """Apply entries up to index `up_to`, or all of them, as the dispatcher would."""
         for entry in self.log.entries[self.state.applied_index : up_to]:
             apply_entry(self.state, self.queues, entry)
 
@@ -291,7 +291,7 @@ def records_of(entry: Entry) -> list[Record]:
 
 
 def apply_entry(state: GroupState, queues: Queues, entry: Entry) -> None:
-    """What the dispatcher does with one committed entry."""
+    """Apply one committed entry, as the dispatcher does."""
     assert entry.index == state.applied_index + 1
     payload = entry.control
     if payload:
@@ -312,7 +312,7 @@ def apply_entry(state: GroupState, queues: Queues, entry: Entry) -> None:
 def run_scan(
     admission: Admission, term: int, entries: Sequence[Entry], between: Callable[[], None] = lambda: None
 ) -> None:
-    """Drive `scan` without a loop; `between` is called wherever others might run."""
+    """Run `scan` from synchronous code, calling `between` wherever other tasks could run."""
 
     async def stream() -> AsyncIterator[Entry]:
         for entry in entries:
@@ -322,7 +322,7 @@ def run_scan(
 
 
 def drive(coroutine: object, between: Callable[[], None] = lambda: None) -> None:
-    """Run something that only ever checkpoints."""
+    """Run a coroutine that only checkpoints and never blocks, calling `between` at its checkpoints."""
 
     async def main() -> None:
         async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""What work costs, in calls: a count that is the same on every machine, however busy it is."""
+"""Measures cost in function calls, which unlike time does not depend on the machine or its load."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from types import FrameType
 
 @contextmanager
 def counted_calls() -> Iterator[Counter[str]]:
-    """Calls of functions, Python's (a coroutine's every resumption too) and C's, while the block runs."""
+    """Count the Python and C function calls within the block. Each resumption of a coroutine counts as a call."""
     found: Counter[str] = Counter()
 
     def count(frame: FrameType, event: str, arg: object) -> None:
         found["calls"] += event in ("call", "c_call")
 
     collecting = gc.isenabled()
-    gc.disable()  # a collection calls what other tests left behind: finalisers, and a callback of Hypothesis
+    gc.disable()  # a collection would run finalisers left by other tests, and a Hypothesis callback
     sys.setprofile(count)
     try:
         yield found

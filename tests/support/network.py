@@ -1,8 +1,8 @@
-"""The in-memory network of the tests: named hosts, and connections that can be cut, reset or refused.
+"""An in-memory network for tests, with named hosts and connections that can be partitioned, reset or refused.
 
-A *cut* drops packets silently: sent bytes wait and connecting hangs until the cut is healed. A *reset* breaks every
-connection of a host. As with sockets, a send blocks while the other side's buffer is full. There is no latency and no
-randomness; `trimq.sim` has a network with both.
+`cut` drops packets silently: sent bytes are held and connecting hangs until `heal`. `reset` breaks every connection of
+a host. As with sockets, a send blocks while the receiver's buffer is full. There is no latency and no randomness;
+`trimq.sim` has a network with both.
 """
 
 from __future__ import annotations
@@ -90,7 +90,7 @@ class PromptStream(MemoryStream):
     """A stream that can also send without awaiting (`trimq.env.Prompt`)."""
 
     def send_now(self, data: bytes) -> int:
-        """At most `prompt_bytes` at a time, however much room there is."""
+        """Send at most `prompt_bytes`, even if the buffer has more space, and return the number sent."""
         pipe = self._out
         if pipe.ended or pipe.reset:
             return 0
@@ -114,17 +114,17 @@ class MemoryNetwork:
         self.pipes: list[_Pipe] = []
         self.connections = 0
         self.prompt_bytes = BUFFER_BYTES
-        """How much a prompt send takes at once."""
+        """The most bytes that one `send_now` accepts."""
         self.cuts: set[tuple[str, str]] = set()
         self.healed = trio.Event()
         self.client_ports = itertools.cycle(range(50_000, 65_536))
 
     def host(self, name: str) -> HostNet:
-        """A host whose streams send promptly."""
+        """Return a host whose streams support `send_now`."""
         return HostNet(self, name, PromptStream)
 
     def cut(self, host: str, others: Iterable[str]) -> None:
-        """Drop everything between `host` and each of `others`, both ways."""
+        """Partition `host` from each of `others`, in both directions."""
         for other in others:
             self.cuts |= {(host, other), (other, host)}
 
@@ -169,7 +169,7 @@ class HostNet:
         return self._streams(net, back, there, local, f"{host}:{port}")
 
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
-        """Listen on this host's own address, whatever `host` is."""
+        """Listen on this host's own address, ignoring `host`."""
         net, address = self._net, (self._ip, port)
         if address in net.listeners:
             raise OSError(98, f"{self._ip}:{port} is in use")
@@ -198,7 +198,7 @@ class ServerHost(HostNet):
         super().__init__(MemoryNetwork(reports_close=True), "server")
 
     async def open(self, max_buffer: int = UNLIMITED) -> MemoryStream:
-        """The client's end of a new connection that holds `max_buffer` unread bytes in each direction."""
+        """Open a connection that buffers `max_buffer` bytes in each direction, and return the client's end."""
         return await self._connect("client", *next(iter(self._net.listeners)), max_buffer)
 
     async def connect(self, host: str, port: int) -> Stream:
@@ -209,7 +209,7 @@ class ServerHost(HostNet):
 
 
 def pipe(client: str, server: str, max_buffer: int = UNLIMITED) -> tuple[MemoryStream, MemoryStream]:
-    """Both ends of a connection between two addresses, without a listener."""
+    """Return both ends of a connection between two addresses, without a listener."""
     net = MemoryNetwork(reports_close=True)
     there, back = _Pipe(client, server, max_buffer), _Pipe(server, client, max_buffer)
     return MemoryStream(net, back, there, client, server), MemoryStream(net, there, back, server, client)

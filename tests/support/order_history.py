@@ -1,4 +1,4 @@
-"""What ordered consumers saw, judged: swaps, gaps, and queues that two consumers worked on at once."""
+"""A checker for ordered consumption: it finds reordering, gaps, and queues processed by two consumers at once."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ __all__ = ["OrderHistory"]
 
 @dataclass(slots=True)
 class OrderHistory:
-    """Per key: numbers 0, 1, 2, ... as they were processed. Redelivery in order is allowed, nothing else is."""
+    """Checks that each key's messages are processed in the order 0, 1, 2, ... Redeliveries are allowed."""
 
     last: dict[str, int] = field(default_factory=lambda: defaultdict(lambda: -1))
     gaps: list[str] = field(default_factory=list)
@@ -23,14 +23,14 @@ class OrderHistory:
     _working: dict[object, str] = field(default_factory=dict)
 
     def enter(self, queue: object, consumer: str) -> None:
-        """A consumer begins with a message of a queue."""
+        """Record that a consumer started processing a message of a queue."""
         other = self._working.get(queue)
         if other is not None:
             self.overlaps.append(f"{queue}: {consumer} while {other}")
         self._working[queue] = consumer
 
     def leave(self, queue: object, consumer: str, key: str, number: int) -> None:
-        """It has processed the message."""
+        """Record that the consumer finished processing the message."""
         self.give_up(queue, consumer)
         self.processed += 1
         if number in self._seen[key]:
@@ -46,10 +46,10 @@ class OrderHistory:
         self.last[key] = max(self.last[key], number)
 
     def give_up(self, queue: object, consumer: str) -> None:
-        """It stopped in the middle of it."""
+        """Record that the consumer stopped without finishing the message."""
         if self._working.get(queue) == consumer:
             del self._working[queue]
 
     def missing(self, sent: dict[str, int]) -> list[str]:
-        """Keys of which not everything was processed; `sent` is how many messages each has."""
+        """Return the keys with unprocessed messages. `sent` is the number of messages of each key."""
         return [key for key, count in sent.items() if self._seen[key] != set(range(count))]

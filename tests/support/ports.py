@@ -1,4 +1,4 @@
-"""A port for a server that is started later."""
+"""Finds a free port for a server that is started later."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ from trimq.testing.local_cluster import free_layout
 
 
 def free_port() -> int:
-    """A free port, as are those beside it on which servers of ours listen as well.
+    """Return a free port whose neighbours, which trimq's servers also listen on, are free too.
 
-    It lies below the range of outgoing connections: none of them takes it before the server has it.
+    It is below the ephemeral range, so no outgoing connection can take it before the server binds it.
     """
     return free_layout(nodes=1, groups=1).client(0, 0)

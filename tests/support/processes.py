@@ -13,14 +13,14 @@ from trimq.testing.local_cluster import BLOCK_PORTS, Layout, LocalCluster, taken
 from trimq.testing.status import wait_ready_blocking
 
 SEGMENT_BYTES = 8 << 20
-"""The smallest that a broker takes."""
+"""The smallest segment size that a broker accepts."""
 
 
 @contextmanager
 def block_of_ports() -> Iterator[int]:
-    """The first port of a block that no other test takes, not even while the cluster in it is down.
+    """Reserve a block of ports and yield the first. The reservation holds even while the cluster is down.
 
-    They lie below those from which `--base-port 0` draws.
+    The blocks are below the range that `--base-port 0` chooses from.
     """
     bases = list(range(2_000, 12_000, BLOCK_PORTS))
     random.Random().shuffle(bases)
@@ -51,9 +51,10 @@ def local_cluster(
     kind: type[LocalCluster] = LocalCluster,
     **extra: str,
 ) -> Iterator[LocalCluster]:
-    """A ready cluster of real processes, gone when the block ends.
+    """Start a cluster of real processes, wait until it is ready, and stop it when the block exits.
 
-    With `founders`, the nodes after them are configured to join, and not started. `extra` are keys of the brokers.
+    With `founders`, only that many nodes are started, and the rest are configured to join. `extra` sets broker
+    configuration keys.
     """
     settings = {"mapedFileSizeCommitLog": str(SEGMENT_BYTES), **extra} if small_segments else extra
     if not preferred_leaders:
@@ -87,6 +88,6 @@ def local_cluster(
 
 
 def _only(line: str, founders: int) -> str:
-    """The line of a configuration file, with the first peers only."""
+    """Return a configuration line, keeping only the first `founders` peers if it is the peer list."""
     key, _, value = line.partition("=")
     return f"{key}={';'.join(value.strip().split(';')[:founders])}\n" if key == "dLegerPeers" else line

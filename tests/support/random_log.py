@@ -1,4 +1,4 @@
-"""Random work for a leader: every kind of op and send, so that its log holds whatever a log can hold."""
+"""Random requests for a leader, covering every kind of operation and send that a log can hold."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ GROUPS = [f"g{n}" for n in range(3)]
 
 
 class RandomWork:
-    """Does one random thing at a time to a leader."""
+    """Applies random requests to a leader, one at a time."""
 
     def __init__(self, replica: Replica, rng: random.Random) -> None:
         self.replica = replica
@@ -38,7 +38,7 @@ class RandomWork:
         self.ids = 0
 
     def step(self) -> None:
-        """One thing; what the rules refuse is refused."""
+        """Apply one random request, ignoring a refusal."""
         deeds: list[Callable[[], None]] = [
             *([self.send] * 6),
             *([self.numbered] * 4),
@@ -145,7 +145,7 @@ class RandomWork:
 
 
 def assert_view_is(view: LeaderView, state: GroupState, ends: dict[int, int]) -> None:
-    """The view decides as a state would in which everything is applied."""
+    """Assert that the leader's view equals a state in which every entry is applied."""
     tables, applied = view.tables, state.tables
     assert dict(tables.topics.by_name) == dict(applied.topics.by_name)
     assert dict(tables.topics.by_id) == dict(applied.topics.by_id)

@@ -1,4 +1,4 @@
-"""The in-memory harness: a network, disks and machines inside the test's own Trio loop, on a clock that jumps.
+"""The in-memory harness: a network, disks and machines inside the test's own Trio loop, on an autojump clock.
 
 A `Machine` can be started, killed and wiped. Its subclass decides what runs on it: a whole broker
 (`tests/broker/cluster.py`), or only the replication layer over a small store (`raft_cluster.py`).
@@ -24,7 +24,7 @@ START_MS = 1_700_000_000_000
 
 
 class LoopClock:
-    """Wall time that follows Trio's clock, so that a jumping clock moves both."""
+    """A wall clock that follows Trio's clock, so that both jump together."""
 
     def wall_ms(self) -> int:
         return START_MS + int(trio.current_time() * 1000)
@@ -32,7 +32,7 @@ class LoopClock:
 
 @dataclass
 class World:
-    """The network and disks of one test. A broker that is opened again in the same world finds its files."""
+    """The network and disks of one test. A broker that is reopened in the same world finds its files."""
 
     network: MemoryNetwork = field(default_factory=MemoryNetwork)
     disks: dict[str, MemoryFileSystem] = field(default_factory=dict)
@@ -71,9 +71,9 @@ class Machine(ABC):
     def __init__(self, world: World, nursery: trio.Nursery, name: str, ip: str, groups: Sequence[str]) -> None:
         self.name, self.ip = name, ip
         self.lives = 0
-        """How often its process was started."""
+        """The number of times its process was started."""
         self.boots = 1
-        """How often the machine was powered on."""
+        """The number of times the machine was powered on."""
         self._world, self._nursery = world, nursery
         self._roots = {group: f"{name}/{group}" for group in groups}
         self._down = trio.Event()
@@ -81,7 +81,7 @@ class Machine(ABC):
 
     @abstractmethod
     async def _run(self, task_status: trio.TaskStatus[None]) -> None:
-        """The process."""
+        """Run the machine's process."""
 
     @abstractmethod
     def _abort(self) -> None:
@@ -93,7 +93,7 @@ class Machine(ABC):
 
     @property
     def disks(self) -> dict[str, MemoryFileSystem]:
-        """By replica group."""
+        """The disk of each replica group."""
         return {group: self._world.disk(root) for group, root in self._roots.items()}
 
     async def start(self) -> None:
@@ -109,7 +109,11 @@ class Machine(ABC):
             self._down.set()
 
     async def kill(self, *, keep: float | None = 1.0) -> None:
-        """kill -9 (`keep=1.0`: the page cache survives) or a power cut (0.0, or None for a random share)."""
+        """Simulate kill -9 or a power loss.
+
+        `keep` is the share of unsynced data that survives: 1.0 for kill -9, 0.0 for a power loss, or None for a random
+        share.
+        """
         self.boots += keep != 1.0
         for disk in self.disks.values():
             disk.crash(keep=keep)
@@ -126,7 +130,7 @@ class Machine(ABC):
 
 
 async def until(what: Callable[[], object], seconds: float = 10.0) -> None:
-    """Poll every 10 ms of test time; raises `TooSlowError` after `seconds`."""
+    """Poll `what` every 10 ms of test time until it is true. Raise `TooSlowError` after `seconds`."""
     with trio.fail_after(seconds):
         while not what():  # noqa: ASYNC110  (there is no event for "anything changed")
             await trio.sleep(0.01)

@@ -1,1 +1,1 @@
-"""The message features in the simulation's load, each with a checker of its own (docs/simulation.md)."""
+"""Simulation workloads for the message features, each with its own checker (docs/simulation.md)."""

@@ -1,8 +1,8 @@
-"""What every feature of the mix has in common: clients of its own, a topic of its own, a history and a verdict.
+"""The base class of feature workloads, each of which has its own clients, topic, history and checker.
 
-A feature is a load with the promise that belongs to it. It runs beside the plain load, under the same faults, and is
-judged by what its own clients saw. Each names the states that a campaign has to reach: a load that never got there
-proves nothing.
+A feature pairs a workload with the guarantee that it tests. It runs alongside the plain workload, under the same
+faults, and is checked against what its own clients observed. Each feature lists the states that a campaign must reach,
+because a workload that never reaches them proves nothing.
 """
 
 from __future__ import annotations
@@ -25,23 +25,26 @@ __all__ = ["CALL_S", "DONE_WITHIN_S", "Feature"]
 T = TypeVar("T")
 
 DONE_WITHIN_S = 60.0
-"""After healing, what was promised for later has happened within this."""
+"""Time after healing within which all pending work must complete."""
 READ_WITHIN_S = 60.0
 CALL_S = 10.0
 
 
 class Feature:
-    """One kind of message or consumer. Steps: `open`, `run` until stopped, `finish` on a whole cluster, `validate`."""
+    """The workload and checker for one kind of message or consumer.
+
+    A run calls `open`, then `run` until it is stopped, then `finish` on the healed cluster, and finally `validate`.
+    """
 
     name: ClassVar[str]
     states: ClassVar[tuple[str, ...]] = ()
-    """What a campaign must reach somewhere."""
+    """States that a campaign must reach at least once."""
     rare: ClassVar[tuple[str, ...]] = ()
-    """What a large campaign must reach."""
+    """States that a large campaign must reach."""
     broker: ClassVar[Mapping[str, Any]] = {}
-    """Fields of `BrokerConfig` that make its times short."""
+    """`BrokerConfig` overrides that shorten the feature's delays and timeouts."""
     pause_s: ClassVar[float] = 0.8
-    """Mean time between two steps of its load."""
+    """Mean time between two steps of the workload."""
 
     def __init__(self, world: World, stack: AsyncExitStack) -> None:
         self.world = world
@@ -50,29 +53,29 @@ class Feature:
         self.topic = f"f-{self.name}"
         self.queues: list[Queue] = []
         self.violations: list[str] = []
-        """Noted when they happen."""
+        """Violations detected while the workload runs."""
         self.errors = 0
         self._clients = 0
 
-    # -- for the run
+    # -- called by the run
 
     async def open(self) -> None:
-        """Connect, create topics, open what lives as long as the run."""
+        """Connect, create topics, and open the resources that last for the whole run."""
         raise NotImplementedError
 
     async def run(self, readers: trio.Nursery) -> None:
-        """The load, until `stop`. What reads goes into `readers` and lives on."""
+        """Run the workload until `stop` is set. Start consumers in `readers`, which outlives this call."""
         raise NotImplementedError
 
     async def finish(self) -> None:
-        """The cluster is whole: wait until what was promised has happened, and read what there is to read."""
+        """On the healed cluster, wait for pending work to complete and read the final state."""
         raise NotImplementedError
 
     def validate(self) -> list[str]:
-        """Every violation, in words that begin with the rule."""
+        """Return all violations, each starting with the name of its rule."""
         raise NotImplementedError
 
-    # -- for the features
+    # -- helpers for subclasses
 
     def rng(self, purpose: str) -> random.Random:
         return random.Random(f"{self.world.plan.seed}/{self.name}/{purpose}")
@@ -81,7 +84,7 @@ class Feature:
         self.world.oracle.reached[state] += count
 
     def connect(self) -> AbstractAsyncContextManager[Client]:
-        """A client of its own."""
+        """Return a context manager that opens a new client."""
         number, self._clients = self._clients, self._clients + 1
         return open_client(
             NAMESRV,
@@ -93,11 +96,11 @@ class Feature:
         )
 
     async def client(self) -> Client:
-        """One that lives as long as the run: for `open`."""
+        """Open a client that lasts for the whole run. Call this from `open`."""
         return await self.stack.enter_async_context(self.connect())
 
     async def create(self, client: Client, topic: str = "", queues: int = 1) -> list[Queue]:
-        """A topic on every replica group."""
+        """Create a topic on every replica group and return its queues."""
         while True:
             try:
                 return await warm_up(client, topic or self.topic, self.world.groups, queues)
@@ -105,13 +108,13 @@ class Feature:
                 await trio.sleep(0.2)
 
     async def pause(self, rng: random.Random) -> bool:
-        """The time between two steps; False when the load is over."""
+        """Sleep between two steps. Return False if the workload has been stopped."""
         await trio.sleep(rng.expovariate(1 / self.pause_s))
         return not self.stop.is_set()
 
     async def tried(self, call: Callable[..., Awaitable[T]], *given: Any, **named: Any) -> T | None:
-        """The result of a call; None, with the error counted, when it failed or took too long."""
-        # The library ends at its caller's deadline; the run itself has one, so a shorter one has to be said.
+        """Return the result of a call, or None if it fails or times out. Failures are counted in `errors`."""
+        # The library uses its caller's deadline, and the whole run has a long one, so set a shorter one here.
         with trio.move_on_after(CALL_S):
             try:
                 return await call(*given, **named)
@@ -120,7 +123,7 @@ class Feature:
         return None
 
     async def store(self, producer: Producer, message: Message, queue: Queue | None = None) -> Receipt:
-        """Send until it is acknowledged: the same message again, which is stored once."""
+        """Retry the same message until it is acknowledged. Deduplication stores it only once."""
         while True:
             receipt: Receipt | None = await self.tried(producer.send, message, queue=queue)
             if receipt is not None:
@@ -131,7 +134,7 @@ class Feature:
         return await self.world.until(holds, seconds)
 
     async def read(self, client: Client, topic: str = "") -> list[Received]:
-        """A whole topic, queue by queue, through whoever leads."""
+        """Read a whole topic, queue by queue, from the current leaders."""
         found: list[Received] = []
         async with client.pull() as reader:
             for queue in await self.firmly(reader.queues, topic or self.topic):
@@ -144,7 +147,10 @@ class Feature:
 
     @staticmethod
     async def firmly(call: Callable[..., Awaitable[T]], *given: Any, **named: Any) -> T:
-        """The cluster is whole, so an error is a leader that is handing over; for ever it is a finding."""
+        """Retry a call until it succeeds, for at most `READ_WITHIN_S`.
+
+        On a healed cluster an error can come from a leadership transfer, but a persistent error is a bug.
+        """
         with trio.fail_after(READ_WITHIN_S):
             while True:
                 try:
@@ -153,11 +159,14 @@ class Feature:
                     await trio.sleep(0.1)
 
     def catch_up(self) -> None:
-        """Clocks that were set back wait for the log's time to come again, an hour perhaps: let it be over."""
+        """Advance lagging clocks to the newest log time.
+
+        A clock that was set back could otherwise delay timers by up to an hour.
+        """
         newest = max((replica.state.log_time for node in self.world.nodes for replica in node.replicas()), default=0)
         for node in self.world.nodes:
             node.clock.jump_ms += max(0, newest - node.clock.wall_ms())
 
     def missing(self, rule: str, what: Sequence[object], text: str) -> list[str]:
-        """One violation for all of one kind."""
+        """Return one violation that summarizes all items of `what`, or none if it is empty."""
         return [f"{rule}: {len(what)} {text}: {', '.join(map(str, what[:4]))}"] if what else []

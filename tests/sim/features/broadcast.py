@@ -1,4 +1,4 @@
-"""Broadcasting: each member of the group gets every message, whatever the others get."""
+"""Broadcast consumption: every member of the consumer group receives every message."""
 
 from __future__ import annotations
 

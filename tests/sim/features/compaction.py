@@ -1,7 +1,8 @@
-"""Keys of a compacted topic are set and deleted, while passes run, are broken off, and retention takes the originals.
+"""Keys of a compacted topic are set and deleted while compaction passes are interrupted and retention runs.
 
-One task writes, and repeats each message until it is acknowledged, so the newest value of each key is known. In the end
-every replica has to give exactly these, each at the offset of its receipt. So has a table that followed all the time.
+A single task writes and retries each message until it is acknowledged, so the latest value of each key is known. At the
+end, every replica must serve exactly these values, each at the offset in its receipt. A table that followed the topic
+throughout must hold the same values.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ class Compaction(Feature):
         super().__init__(world, stack)
         self._sent: dict[int, Message] = {}
         self._newest: dict[str, bytes] = {}
-        """Empty: deleted."""
+        """The latest value of each key. An empty value is a tombstone."""
         self._positions: dict[str, int] = {}
 
     async def open(self) -> None:
         self.stack.enter_context(
             patch.multiple(
                 compaction,
-                POLL_INTERVAL_S=self.rng("pace").choice((0.5, 0.5, 0.5, 12.0)),  # the last: retention has to wait
+                POLL_INTERVAL_S=self.rng("pace").choice((0.5, 0.5, 0.5, 12.0)),  # 12.0 makes retention wait
                 NEW_BYTES_MIN=1,
                 BLOCK_BYTES=2_000,
                 BLOCKS_IN_FLIGHT=2,
@@ -56,7 +57,7 @@ class Compaction(Feature):
         rng = self.rng("writes")
         async with self.mq.producer("sim-compaction") as producer:
             while len(self._sent) < KEYS or await self.pause(rng):
-                # Each key once; then low ones often, so that high ones grow old.
+                # Write each key once, then favour low keys so that the values of high keys age.
                 key = f"k{len(self._sent) if len(self._sent) < KEYS else int(KEYS * rng.random() ** 3)}"
                 body = b"" if rng.random() < 0.2 else rng.randbytes(rng.choice((8, 300, 2_500)))
                 message = Message(topic=self.topic, body=body, keys=[key])
@@ -67,7 +68,7 @@ class Compaction(Feature):
 
     async def finish(self) -> None:
         await self.firmly(self._table.sync)
-        # Where tombstones last for seconds, a reader that was cut off may miss one.
+        # If tombstones are kept for only seconds, a partitioned reader may miss one.
         known = {
             key: value for key, value in self._table.items() if self._newest[key] or not self.world.plan.retention_s
         }

@@ -1,7 +1,7 @@
-"""Messages for later: the delay levels, and any time, some of them cancelled.
+"""Delayed messages, by delay level or by arbitrary time, some of which are recalled.
 
-Judged in the log's own time, which is the only one that the promise can be about: delivered once, never before it was
-due; what was cancelled with an answer never, everything else in the end.
+The checks use log time, because that is the clock that the guarantee refers to. A message is delivered exactly once and
+never early, unless its recall was confirmed, in which case it is never delivered.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ DUE_MAX_MS = 9_000
 @dataclass(slots=True)
 class Sent:
     level: int
-    """0: at a time."""
+    """The delay level, or 0 for a message that is delayed to a time."""
     least_ms: int
     receipt: Receipt | None = None
     recalled: bool | None = False
-    """None: asked for, and the answer is not known."""
+    """None if a recall was requested and its outcome is unknown."""
 
 
 class Delays(Feature):
@@ -57,7 +57,7 @@ class Delays(Feature):
         self.sent: dict[str, Sent] = {}
         self.found: list[Received] = []
         self.waited: dict[str, int] = {}
-        """Id to the log time at which the schedule topic got it."""
+        """The log time at which each message was stored in the delay topic, by message id."""
 
     async def open(self) -> None:
         self.mq = await self.client()
@@ -93,10 +93,10 @@ class Delays(Feature):
     async def _cancel(self, producer: Producer, sent: Sent) -> None:
         assert sent.receipt is not None
         if not sent.receipt.recall_handle:
-            return  # its time was over when it came
+            return  # it was already due when it arrived
         sent.recalled = None
         receipt = sent.receipt
-        # Asked twice inside, after a lost answer, a recall that was taken is answered "does not wait".
+        # If the library retries after a lost response, a recall that succeeded is reported as too late.
         response = await self.tried(producer.recall, receipt)
         if response:
             sent.recalled = True
@@ -113,7 +113,7 @@ class Delays(Feature):
                 if {message.id for message in self.found}.issuperset(wanted):
                     break
                 await trio.sleep(1)
-        await trio.sleep(DUE_MAX_MS / 1000)  # what must never come has the time to come
+        await trio.sleep(DUE_MAX_MS / 1000)  # give wrong deliveries time to arrive
         self.found = await self.read(self.mq)
         self.reached("delayed message delivered", len(self.found))
         await self._read_waiting()

@@ -1,6 +1,6 @@
-"""Filters: one consumer group by tags, one by a SQL92 condition; each gets what it asked for, all of it, nothing else.
+"""Tag and SQL92 filters: each of two consumer groups receives all matching messages and no others.
 
-What the brokers let through is counted at the consumers' door: the library compares tags again, conditions it cannot.
+Messages are counted in the handlers. The client library checks tags again, but cannot evaluate SQL92 conditions.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Filters(Feature):
     def __init__(self, world: World, stack: AsyncExitStack) -> None:
         super().__init__(world, stack)
         self.sent: dict[str, tuple[str, int, str, bool]] = {}
-        """Id to tag, n, colour, acknowledged."""
+        """(tag, n, colour, acknowledged) by message id."""
         self.got: dict[str, set[str]] = {group: set() for group in WANTED}  # membership only
 
     async def open(self) -> None:
@@ -92,7 +92,7 @@ class Filters(Feature):
 
 
 def _wants(group: str, tag: str, n: int, colour: str) -> bool:
-    """What the filters mean, said another way."""
+    """Evaluate the group's filter independently of the broker's implementation."""
     if group == "sim-by-tag":
         return tag in ("a", "c")
     return n in (3, 4, 5, 6) and (tag != "d" or colour == "red")

@@ -1,4 +1,4 @@
-"""Which features there are, and their life within a run. The plan says which of them a seed has."""
+"""The registry of features and their lifecycle within a run. The plan selects the features of a seed."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ KINDS: tuple[type[Feature], ...] = (
 )
 FEATURES = {kind.name: kind for kind in KINDS}
 _ALL = {**FEATURES, Moves.name: Moves, Compaction.name: Compaction}
-"""With what no plan draws: `python -m tests.sim --moves`, and `--compaction`."""
+"""Also includes the features that only `python -m tests.sim --moves` and `--compaction` select."""
 STATES = tuple(state for kind in KINDS for state in kind.states)
-"""What a campaign must reach."""
+"""States that a campaign must reach."""
 RARE_STATES = tuple(state for kind in KINDS for state in kind.rare)
 
 
 def settings_of(plan: Plan) -> dict[str, Any]:
-    """What the brokers of a plan have besides: short times for what its features wait for."""
+    """Return the broker settings that the plan's features need, mostly shorter delays and timeouts."""
     return {field: value for name in plan.features for field, value in _ALL[name].broker.items()}
 
 
@@ -72,7 +72,7 @@ class Mix:
             feature.stop.set()
 
     async def finish(self) -> list[str]:
-        """Let each come to its end, one after the other; every violation."""
+        """Finish and validate each feature in turn, and return all violations."""
         found: list[str] = []
         for feature in self.features:
             await feature.finish()

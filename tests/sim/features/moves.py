@@ -1,9 +1,9 @@
-"""Strict order on logical queues that move between groups, while groups are drained and commands are broken off.
+"""Strict ordering on logical queues while they move, replica groups are drained and commands are interrupted.
 
-Beside what `Ordered` judges, a second topic takes bursts and is read whole in the end: every acknowledged message is
-there once, at the offset of its receipt, in the order of the calls. That one is never released from a drained group.
-It also takes delayed and transactional messages, whose queues may move while they wait: each has to arrive once.
-Both topics are also popped (`MovingPops`).
+In addition to the checks of `Ordered`, a second topic receives bursts and is read in full at the end. Every
+acknowledged message must be stored once, at the offset in its receipt, in the order of the send calls. This topic is
+never released from a drained replica group. It also receives delayed and transactional messages, which must arrive
+exactly once even if their queue moves while they are pending. Both topics also have pop consumers (`MovingPops`).
 """
 
 from __future__ import annotations
@@ -107,7 +107,10 @@ class Moves(Ordered):
                         await trio.sleep(rng.random() * 0.01)
 
     async def _waits(self) -> None:
-        """Their numbers are negative. Each is sent once, and owed only if that was acknowledged."""
+        """Send delayed and transactional messages, which have negative numbers.
+
+        Each is sent once, and must arrive only if it was acknowledged.
+        """
         rng, number = self.rng("waits"), 0
 
         async def check(_: Received) -> Outcome:
@@ -150,7 +153,7 @@ class Moves(Ordered):
     async def finish(self) -> None:
         await super().finish()
         for topic in (self.topic, BURSTS):
-            await self.firmly(Placement.of, self._session, topic)  # every move has ended, with one home
+            await self.firmly(Placement.of, self._session, topic)  # every move is complete, with one owner
         for pause_s in (0, 2, 4, 8, 16):
             self.catch_up()
             await trio.sleep(pause_s)

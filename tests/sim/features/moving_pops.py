@@ -1,7 +1,7 @@
-"""Pop consumers of logical queues that move: part of `Moves`.
+"""Pop consumers of logical queues that move. This is part of the `Moves` feature.
 
-One consumer group pops the ordered topic in order, and one pops the bursts. Both fail or abandon some messages and hold
-others for seconds, so that queues move with messages in flight and with retries waiting.
+One consumer group pops the ordered topic in order, and another pops the burst topic. Both fail or abandon some messages
+and hold others for seconds, so that queues move with messages in flight and retries pending.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class MovingPops:
         """The attempt whose acknowledgement was confirmed."""
         self._processed: set[bytes] = set()  # membership only
         self._next: Counter[str] = Counter()
-        """By order key: the lowest number that was not processed."""
+        """The lowest unprocessed number for each order key."""
         self._returned: list[bytes] = []
         self._overtaking: list[bytes] = []
 
@@ -57,7 +57,7 @@ class MovingPops:
                     while True:
                         for message in await consumer.receive(max=4):
                             handlers.start_soon(self._handle, message)
-            except TrimqError:  # it could not join
+            except TrimqError:  # it could not join the group
                 await trio.sleep(0.5)
 
     async def _handle(self, message: Received) -> None:

@@ -1,7 +1,8 @@
-"""Strict order: one producer, keys, consumers with queue locks that join and leave.
+"""Strict ordering, with one producer, several order keys, and consumers that hold queue locks and come and go.
 
-Judged as the drill on real processes is (`tests.support.order_history`): per key no number before another that is
-lower, none left out, no queue in two hands; everything in the end.
+The checker is shared with the drill on real processes (`tests.support.order_history`). Each key's messages must be
+processed in order and without gaps, no queue may be processed by two consumers at once, and every message must
+eventually be processed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Bugs planted into the message features, at least one each, which the checkers have to find."""
+"""Planted bugs that the feature checkers must find, at least one for each feature."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ Patch = AbstractContextManager[Any]
 
 
 def _commit_leaves_the_half() -> Patch:
-    """The message becomes visible, and the half message stays open: op 17 is forgotten."""
+    """A commit makes the message visible but omits operation 17, so the half message stays open."""
 
     def make(_: Any) -> Any:
         def commit(self: TransactionProcessor, half: Any, request: Any) -> None:
@@ -59,7 +59,7 @@ def _commit_leaves_the_half() -> Patch:
 
 
 def _one_node_checks() -> Patch:
-    """Check-back begins with the process, not with the term: only the first leader ever asks."""
+    """Only node n0 ever sends transaction checks, as if they started with the process instead of the term."""
 
     def make(original: Any) -> Any:
         async def run_term(self: TransactionChecks) -> None:
@@ -73,7 +73,7 @@ def _one_node_checks() -> Patch:
 
 
 def _progress_apart() -> Patch:
-    """Delayed messages are delivered, and how far that is stays in memory."""
+    """Delayed messages are delivered, but the delivery progress is kept only in memory."""
 
     def make(original: Any) -> Any:
         def deliver(self: DelayLevels, level: Any, records: Any) -> None:
@@ -87,7 +87,7 @@ def _progress_apart() -> Patch:
 
 
 def _all_are_due() -> Patch:
-    """When the head of a level is due, whatever was read with it goes along."""
+    """When the first message of a delay level is due, all messages that were read with it are delivered too."""
 
     def make(original: Any) -> Any:
         def due_count(records: Sequence[Any], stored_until: int) -> int:
@@ -125,7 +125,7 @@ def _attempts_not_counted() -> Patch:
 
 
 def _buried_elsewhere() -> Patch:
-    """The last failure lands in somebody else's dead letters."""
+    """After its last attempt, a message goes to another consumer group's dead-letter topic."""
 
     def make(original: Any) -> Any:
         def dead_letter(self: SendBackProcessor, record: Any, topic: bytes, group: str, state: Any) -> Any:
@@ -146,7 +146,7 @@ def _locks_for_everybody() -> Patch:
 
 
 def _ordered_consumer_runs_ahead() -> Patch:
-    """What arrives together is handed out together."""
+    """Messages that arrive together are passed to concurrent handlers, ignoring their order."""
 
     def make(_: Any) -> Any:
         def arrived(self: HandlerQueue, holding: Any, messages: Any) -> None:
@@ -158,11 +158,11 @@ def _ordered_consumer_runs_ahead() -> Patch:
     return replaced(HandlerQueue, "arrived", make)
 
 
-# -- sent together, selected, for everybody --------------------------------------------------------------------------
+# -- batches, filters and broadcast ------------------------------------------------------------------------------------
 
 
 def _one_by_one(name: str) -> Patch:
-    """What belongs together is sent as single messages."""
+    """A batch or atomic send is split into single sends."""
 
     def make(_: Any) -> Any:
         async def send(self: Producer, messages: Any, /, **rest: Any) -> Any:
@@ -192,7 +192,7 @@ def _conditions_always_hold() -> Patch:
 
 
 def _listeners_share() -> Patch:
-    """A broadcasting member takes its share of the queues, as if it were in a cluster."""
+    """A broadcast member reads only its share of the queues, as in clustering mode."""
 
     def make(original: Any) -> Any:
         def init(self: Shares, *given: Any, everything: bool) -> None:
@@ -220,7 +220,7 @@ def _reply_to_whoever_waits() -> Patch:
 
 
 def _replies_stay_here() -> Patch:
-    """A reply is stored, and nobody hands it over."""
+    """A reply is stored but never pushed to the requester."""
 
     def make(_: Any) -> Any:
         async def push(self: ReplyProcessor, header: Any, request: Any) -> str:
@@ -233,7 +233,7 @@ def _replies_stay_here() -> Patch:
 
 @contextmanager
 def _resets_not_told() -> Any:
-    """The offset is set, the members are not moved, and their next commit overwrites it."""
+    """A reset sets the offset without notifying the members, so their next commit overwrites it."""
     with (
         replaced(OffsetResets, "_notify", lambda _: lambda self, *given: None),
         replaced(CommitBuffer, "_fence", lambda _: lambda self, gid, key: None),
@@ -260,7 +260,7 @@ def _keys_collide() -> Patch:
 
 @contextmanager
 def _sealed_too_early() -> Any:
-    """A piece ends before the messages that are still on their way into it."""
+    """A mapping item is sealed at an offset that excludes the messages still in flight to it."""
 
     def make(move: Any) -> Any:
         async def moved(self: Moves, topic: str, away: Any, *, gap: bool) -> None:

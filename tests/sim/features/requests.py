@@ -1,4 +1,4 @@
-"""Request and reply: each answer belongs to its question; on a whole cluster every question is answered."""
+"""Request-reply: each reply matches its request, and on a healed cluster every request gets a reply."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ ASKERS = 2
 FRESH = 3
 RESPONDED_WITHIN_S = 10.0
 IMPATIENT_S = 0.1
-"""Some give up before their answer comes, which then must reach nobody else."""
+"""Some requests time out before their reply arrives. The reply must not then reach another request."""
 
 
 class Requests(Feature):
@@ -50,7 +50,7 @@ class Requests(Feature):
         rng = self.rng("replier")
 
         async def handle(message: Received) -> None:
-            await trio.sleep(rng.random() * 0.2)  # so that answers overtake each other
+            await trio.sleep(rng.random() * 0.2)  # so that replies are reordered
             await self.tried(message.reply, _response_to(message.body))
 
         async with self.connect() as client, client.subscribe(self.topic, group=GROUP, start=Start.FIRST) as consumer:

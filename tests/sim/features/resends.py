@@ -1,12 +1,12 @@
-"""Clients without sequence numbers retry through any replica, and send some messages again on purpose.
+"""Clients without sequence numbers retry through any replica, and deliberately resend some messages.
 
-Two rules, as in docs/protocol.md 5.3:
+Two violations are checked (docs/protocol.md, section 5.3):
 
-- *retry stored*: the attempts of one send store one copy.
-- *resend dropped*: two acknowledged sends of one message are two copies.
+- *retry stored*: the attempts of one send must store only one copy.
+- *resend dropped*: two acknowledged sends of one message must store two copies.
 
-The manual lists the cases in which a broker cannot tell the two apart. `_why_twice` and `_why_once` accept these and no
-others. They decide from what happened at the connections (`Observer`), never from what the deduplication believed.
+The manual lists the cases in which a broker cannot distinguish a retry from a resend. `_why_twice` and `_why_once`
+accept exactly these. They use the events at the connections (`Observer`), never the deduplication's own state.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ __all__ = ["ACCEPTED", "Resends"]
 ACCEPTED = ("retry stored twice: ", "resend dropped: ")
 """Prefixes of the states that count the documented exceptions."""
 
-# The figures of the manual.
+# The limits documented in docs/protocol.md.
 PATIENCE_S = 0.5
 LOSS_S = 5.0
 QUERY_S = 1.0
@@ -59,29 +59,29 @@ NEVER = math.inf
 
 @dataclass(slots=True, eq=False)
 class Seen:
-    """One attempt, as the brokers saw it. Times are simulated seconds."""
+    """One attempt as the brokers observed it. Times are in simulated seconds."""
 
     attempt: Attempt
     node: SimNode
     """The replica that the client is connected to."""
     forwarder: Forwarder | None = None
-    """Of that replica when it read the request: a restart replaces it."""
+    """The replica's forwarder when it read the request. A restart replaces the forwarder."""
     read_at: float = NEVER
     checked_at: float = NEVER
     """When a leader first compared it with a stored message."""
     checked_term: int = 0
     decided: int = 0
-    """The rank of its last comparison among all comparisons."""
+    """The sequence number of its last comparison among all comparisons."""
     decided_at: float = NEVER
     reachable: Sequence[Forwarder | None] = ()
-    """The replicas that this leader could query then."""
+    """The replicas that the leader could query at its first comparison."""
     links_lost: frozenset[str] = frozenset()
-    """The replicas whose links broke while it waited for them."""
+    """The replicas whose links broke while the attempt was waiting for them."""
     forward: ForwardReply | None = None
     link_lost_at: float = NEVER
     leader_responded_at: float = NEVER
     responded_at: float = NEVER
-    """When its replica handed the response to the client's connection, open or not."""
+    """When its replica passed the response to the client's connection, even if that was closed."""
     success: bool = False
 
 
@@ -97,20 +97,20 @@ class Copy:
 
 @dataclass(slots=True)
 class Observer:
-    """Watches the brokers' connections and leaders for the attempts of this feature."""
+    """Records what happens to this feature's attempts at the brokers' connections and leaders."""
 
     world: World
     group: str
     by_opaque: dict[tuple[str, int], Seen] = field(default_factory=dict)
     by_origin: dict[tuple[str, int, str], Seen] = field(default_factory=dict)
     closed_at: dict[str, float] = field(default_factory=dict)
-    """By client address: when the broker saw the connection end."""
+    """When the broker saw each connection close, by client address."""
     broken_at: dict[str, float] = field(default_factory=dict)
-    """The same for a reset, or a response that came after the end."""
+    """When each connection was reset, or a response was written to it after it closed."""
     stored_at: dict[tuple[int, int], float] = field(default_factory=dict)
-    """By term and position."""
+    """When each message was stored, by term and position."""
     boots: list[tuple[float, str]] = field(default_factory=list)
-    """When a machine came back, and its address."""
+    """The time and IP address of each machine boot."""
     _checks: int = 0
     _addresses: set[str] = field(default_factory=set)  # membership only
 
@@ -141,7 +141,10 @@ class Observer:
             yield self.by_opaque[address, command.opaque], command.code
 
     def _alive(self, address: str, *, dying: bool = False) -> bool:
-        """Is it one of our connections, and does the process that acts on it still run, or take its last turn?"""
+        """Return whether this is one of the feature's connections and the current process is running.
+
+        With `dying`, a process in its last turn counts as running.
+        """
         node = next((each for each in self.world.nodes if each.name == HOST.get()), None)
         return (
             address in self._addresses
@@ -208,7 +211,7 @@ class Observer:
 
 
 def _before(owner: type, name: str, observe: Any) -> AbstractContextManager[object]:
-    """Within the block, `observe` gets the arguments of each call of a method before the method does."""
+    """Within the block, call `observe` with the same arguments before each call of the method."""
     original = getattr(owner, name)
 
     def observed(*given: Any, **named: Any) -> Any:
@@ -234,7 +237,7 @@ class Resends(Feature):
         self.group = world.groups[0]
         self.observer = Observer(world, self.group)
         self.sends: dict[str, list[list[Seen]]] = defaultdict(list)
-        """By message id: its sends, each with its attempts."""
+        """The sends of each message id, each as a list of attempts."""
         self.stored: list[Received] = []
 
     async def open(self) -> None:
@@ -248,7 +251,7 @@ class Resends(Feature):
                 nursery.start_soon(_Producer(self, number, readers).run)
 
     async def finish(self) -> None:
-        await trio.sleep(QUERY_S + 1)  # attempts that were held up by a fault
+        await trio.sleep(QUERY_S + 1)  # wait for attempts that a fault delayed
         self.stored = [each for each in await self.read(self.mq) if each.queue.group == self.group]
 
     def validate(self) -> list[str]:
@@ -306,14 +309,14 @@ class Resends(Feature):
             acknowledged[position] = attempts
 
     def _why_twice(self, first: Copy, second: Copy, attempts: Sequence[Seen]) -> str:
-        """The manual's reason why `second` could not be recognised as a retry; empty when there is none."""
+        """Return the documented reason why `second` was not recognised as a retry, or "" if there is none."""
         retry = second.seen
         at = min(retry.checked_at, second.stored_at)
         if at - first.stored_at >= WINDOW_S * (1 - CLOCK_ERROR):
             return "the id had expired"
         if any(first.stored_at <= step <= second.stored_at for step in self.world.clock_steps):
             return "a clock was set"
-        # Each recognised retry takes the first sender's place, under the leader that recognised it.
+        # Each recognised retry replaces the original sender, under the leader that recognised it.
         senders = [first.seen] + [
             each
             for each in attempts
@@ -361,7 +364,7 @@ class Resends(Feature):
         return "" if crossed else "the response was written, and the connection looked alive"
 
     def _cut_off_after(self, sender: Seen, second: Copy) -> bool:
-        """Did the leader lose power right after its response, and did its direct successor see it fall silent?"""
+        """Return whether the leader lost power right after responding and its direct successor noticed the silence."""
         world, responded_at = self.world, sender.responded_at
         lineage = world.lineage(self.group)
         leaders = {term: node for (of, term), node in world.oracle.leaders.items() if of == lineage}
@@ -380,7 +383,7 @@ class Resends(Feature):
         return lost_power and not came_back and watched and direct and true_clock
 
     def _why_once(self, copy: Copy, earlier: Sequence[Seen], later: Sequence[Seen]) -> str:
-        """The manual's reason why the later send could be taken for a retry; empty when there is none."""
+        """Return the documented reason why the later send was treated as a retry, or "" if there is none."""
         acknowledged = earlier[-1]
         dropped = min(later, key=lambda each: each.checked_at)
         at = later[-1].responded_at
@@ -398,7 +401,10 @@ class Resends(Feature):
         return "a clock ran fast" if PATIENCE_S - 0.001 <= between_s < waited_s * fast else ""
 
     def _long_known(self, copy: Copy, attempts: Sequence[Seen]) -> bool:
-        """Did the old leader commit entries for a while after an uneventful send, which all name it as committed?"""
+        """Return whether, after an uneventful send, the old leader went on committing entries for a while.
+
+        Each of those entries records that the send was committed.
+        """
         seen = attempts[0]
         if len(attempts) > 1 or seen is not copy.seen or seen.attempt.address in self.observer.broken_at:
             return False
@@ -415,7 +421,7 @@ class Resends(Feature):
 
 
 def _unqueried(seen: Seen, second: Copy, at: float) -> bool:
-    """Had the replica of this attempt restarted, or no link to the leader, or did it not respond in time?"""
+    """Return whether the attempt's replica had restarted, had no link to the leader, or responded too late."""
     unreachable = seen.forwarder not in second.seen.reachable
     timed_out = second.stored_at - at >= QUERY_S * (1 - CLOCK_ERROR)
     return unreachable or timed_out or seen.node.name in second.seen.links_lost
@@ -431,7 +437,7 @@ def _describe(attempts: Sequence[Seen]) -> str:
 
 
 class _Producer:
-    """One application. Like Java's client it keeps a connection to each replica, and retries with the same message."""
+    """One application. Like the Java client, it keeps a connection to each replica and retries the same message."""
 
     def __init__(self, feature: Resends, number: int, readers: trio.Nursery) -> None:
         self._feature = feature
@@ -462,7 +468,7 @@ class _Producer:
         return leader if leader is not None and rng.random() < 0.4 else rng.choice(self._world.nodes)
 
     async def _send_message(self, ids: Sequence[str], node: SimNode, rng: random.Random) -> None:
-        """Send until it is acknowledged; then perhaps again, on purpose."""
+        """Retry until the message is acknowledged, then sometimes resend it deliberately."""
         for _ in range(rng.choice((1, 1, 2, 3))):
             attempts: list[Seen] = []
             while not (attempts and attempts[-1].attempt.positions):
@@ -481,7 +487,7 @@ class _Producer:
             node = rng.choice((node, self._choose(rng)))
 
     async def _attempt(self, ids: Sequence[str], node: SimNode, rng: random.Random) -> Seen | None:
-        """None: there is no connection."""
+        """Make one attempt. Return None if no connection could be opened."""
         connection = self._connections.get(node.name)
         if connection is None or connection.closed:
             connection = None

@@ -1,7 +1,8 @@
-"""Offset resets while the group consumes: it goes on from the new place, whatever was committed on the way.
+"""Offset resets of a running consumer group, which must continue from the new offset despite concurrent commits.
 
-During the faults it is moved to the beginning, to offsets and to times, while its members commit every second. The last
-move, on a whole cluster, is to the beginning: everything comes again, and then commits count again.
+During the fault phase the group is reset to the start, to offsets and to times, while its members commit every second.
+The last reset, on the healed cluster, is to the start. Every message must then be redelivered, and commits must take
+effect again.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class Resets(Feature):
         super().__init__(world, stack)
         self.acked: dict[Queue, list[int]] = defaultdict(list)
         self.got: dict[Queue, set[int]] = defaultdict(set)  # membership only
-        """Since the last move."""
+        """The offsets received since the last reset."""
         self.moved = False
         self.committed: list[str] = []
 
@@ -94,9 +95,9 @@ class Resets(Feature):
         reset = self.mq.admin.reset
         deadline = trio.current_time() + DONE_WITHIN_S
         while trio.current_time() < deadline and not self.moved:
-            # What was handed out before the answer does not count, so forget first; a consumer commits all the while.
+            # Deliveries from before the reset do not count, so clear them first. The consumers keep committing.
             self.got.clear()
-            # A group without any replica is not in the route, and its queues then not in the answer.
+            # A replica group with no live replica is missing from the route, and its queues from the response.
             moved = await self.tried(reset, GROUP, self.topic, to=Start.FIRST)
             self.moved = moved is not None and set(moved) == set(self.queues)
         await self.until(lambda: not self._missing(), DONE_WITHIN_S)
@@ -108,7 +109,7 @@ class Resets(Feature):
                     self.committed.append(f"{queue} at {reported} of {end}")
 
     async def _committed(self, reader: PullConsumer, queue: Queue, end: int) -> int:
-        """What the group has committed, once it is the end or had the time to be."""
+        """Return the group's committed offset once it reaches `end` or the wait times out."""
         deadline = trio.current_time() + DONE_WITHIN_S
         while True:
             reported = await self.firmly(reader.committed, queue) or 0

@@ -1,7 +1,8 @@
-"""Retry up to the dead letters, and the way back from there.
+"""Retries, dead letters and redrive.
 
-A handler fails each message a number of times that its body names; some always. Every message is processed in the end
-or lies among the dead letters; none gets there before its last attempt; redriven, each is processed.
+The body of each message specifies how often the handler fails it, and some fail on every attempt. Each message must
+eventually be processed or dead-lettered, none may be dead-lettered before its last attempt, and every redriven message
+must be processed.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ __all__ = ["Retries"]
 GROUP = "sim-triers"
 ATTEMPTS = 3
 TIMES_MAX = 40
-"""A delivery may be repeated, by a failover or a consumer that was cut off; not so often."""
+"""A failover or a partitioned consumer may repeat an attempt, but not this many times."""
 
 
 class Retries(Feature):

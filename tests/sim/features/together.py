@@ -1,7 +1,8 @@
-"""Batches and atomic sends: all or none, next to each other in one queue, or in several topics as one entry.
+"""Batches and atomic sends, which are stored completely or not at all.
 
-A send that ended unknown is at times repeated with the same messages, which are stored once. Atomic sends are judged
-by their places in the log as well: no part of another one lies between the parts of one.
+A batch has consecutive offsets in one queue. An atomic send spans several topics in one log entry, so the parts of two
+atomic sends must not interleave in the log. A send with an unknown outcome is sometimes retried with the same messages,
+which must be stored only once.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Unit:
     atomic: bool
     receipts: Sequence[Receipt] | None = None
     stored: bool | None = None
-    """False: surely not. None: nobody knows."""
+    """False if definitely not stored, None if the outcome is unknown."""
     found: dict[int, list[Received]] = field(default_factory=lambda: defaultdict(list))
 
 
@@ -108,7 +109,7 @@ class Together(Feature):
         return [*self.violations, *found, *self._interleaved()]
 
     def _interleaved(self) -> list[str]:
-        """An entry is one piece of the log."""
+        """Check that each atomic send is contiguous in the log, as the records of one entry are."""
         places: dict[str, list[tuple[int, int]]] = defaultdict(list)
         for number, unit in enumerate(self.units):
             for copies in unit.found.values() if unit.atomic else ():

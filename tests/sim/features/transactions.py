@@ -1,7 +1,8 @@
-"""Transactions: commit, rollback, unknown with check-back, producers that die between the halves.
+"""Transactions: commit, rollback, unknown outcomes with check-back, and producers that crash mid-transaction.
 
-The application's books decide: whoever writes first, the producer or the check. Afterwards exactly the messages that
-the books call committed are visible, each once; every half message is decided.
+The application's own record (`books`) decides each outcome, and the first writer wins, whether that is the producer or
+the check. At the end, exactly the messages recorded as committed must be visible, once each, and no half message may be
+open.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Transactions(Feature):
     broker: ClassVar[dict[str, object]] = {
         "transaction_timeout_ms": 1000,
         "transaction_check_interval_ms": 1000,
-        "transaction_check_max": 10_000,  # giving up would be a decision of the broker's own
+        "transaction_check_max": 10_000,  # so that the broker never decides by giving up
     }
 
     def __init__(self, world: World, stack: AsyncExitStack) -> None:
@@ -60,7 +61,7 @@ class Transactions(Feature):
                 nursery.start_soon(self._produce, number)
 
     async def _produce(self, number: int) -> None:
-        """One producer process after the other: some die in the middle of a transaction."""
+        """Run one producer after another. Some crash in the middle of a transaction."""
         rng = self.rng(f"producer/{number}")
         while not self.stop.is_set():
             async with self.connect() as client, client.producer(GROUP, check=self._check) as producer:
@@ -94,7 +95,7 @@ class Transactions(Feature):
                         await tx.rollback()
                         self.reached("transaction rolled back")
         except TrimqError:
-            self.errors += 1  # begun or not, decided or not: the check knows
+            self.errors += 1  # whatever state it is in, the check resolves it
 
     async def _check(self, message: Received) -> Outcome:
         self.requested[message.id] += 1
@@ -102,7 +103,7 @@ class Transactions(Feature):
         if self.requested[message.id] > 1:
             self.reached("transaction checked again")
         if self.requested[message.id] == 1 and int(message.body[3:]) % 3 == 0:
-            return Outcome.UNKNOWN  # the work is still going on
+            return Outcome.UNKNOWN  # the local transaction is still running
         if self.books.get(message.id) is Outcome.COMMIT:
             self.reached("check found work that was done")
         return self.books.setdefault(message.id, Outcome.ROLLBACK)

@@ -1,4 +1,4 @@
-"""With this directory on PYTHONPATH, Python lacks what it lacks on macOS. Sockets are still Linux's."""
+"""Put this directory on PYTHONPATH to hide the APIs that macOS lacks. Sockets still behave as on Linux."""
 
 import os
 from pathlib import Path
