@@ -23,7 +23,7 @@ __all__ = ["broker"]
 
 
 async def everything(admin):
-    """The names of all topics and consumer groups."""
+    """Return the names of all topics and consumer groups."""
     return {each.name for each in (*await admin.list_topics(system=True), *await admin.list_groups(system=True))}
 
 
@@ -178,7 +178,7 @@ def test_the_client_and_the_library_share_only_these_requests():
         # a session also works without a client
         *("GET_BROKER_CLUSTER_INFO", "GET_ROUTEINFO_BY_TOPIC", "GET_ALL_TOPIC_LIST_FROM_NAMESERVER"),
         "SEARCH_OFFSET_BY_TIMESTAMP",
-        "LIST_TIMERS",  # a backup needs their positions in the log
-        "UPDATE_AND_CREATE_TOPIC",  # the client asks for automatic creation only
+        "LIST_TIMERS",  # a backup needs their log positions
+        "UPDATE_AND_CREATE_TOPIC",  # the client only requests automatic creation
         *("QUERY_CONSUMER_OFFSET", "GET_MAX_OFFSET"),  # a backup counts the half messages of Apache's brokers
     }

@@ -1,4 +1,4 @@
-"""A broker with accounts: who is let in, to what, and how accounts are run."""
+"""Authentication, authorization and account management on one broker."""
 
 from __future__ import annotations
 
@@ -51,7 +51,10 @@ async def make(admin: User, account: Credentials, *policies: dict[str, Any], kin
 async def with_accounts(
     world: World | None = None, **changes: object
 ) -> AsyncIterator[tuple[Replica, User, User, User, World]]:
-    """A broker with an admin and `orders`, which may send to and read `orders` and `bills*` in groups `orders*`."""
+    """Start a broker with an admin and an account `orders`.
+
+    That account may send to and read `orders` and `bills*`, in the consumer groups `orders*`.
+    """
     async with (
         open_local(world, first_account=ADMIN, **changes) as (replica, nobody, world),
         open_user(world, replica.address, account=ADMIN) as admin,
@@ -106,7 +109,7 @@ async def test_each_right_ends_where_its_policy_does(autojump_clock: MockClock) 
         for group, topic, refused_too in (
             ("orders-mail", "secrets", True),
             ("g", "orders", True),
-            ("TRIMQ_PULL", "orders", False),  # who reads without a group
+            ("TRIMQ_PULL", "orders", False),  # used by readers without a consumer group
             ("TRIMQ_PULL", "secrets", True),
         ):
             requested = {**ext, "consumerGroup": group, "topic": topic, "subscription": "*"}

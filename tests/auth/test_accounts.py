@@ -32,7 +32,7 @@ FIELDS = {
     ],
 )
 def test_signatures_are_those_of_java(fields: dict[str, str], body: str, expected: str) -> None:
-    """Made by AclClientRPCHook of rocketmq-client 5.3.3."""
+    """The expected values come from AclClientRPCHook of rocketmq-client 5.3.3."""
     ext = {**fields, "AccessKey": "ordersvc", "Signature": "of an earlier try"}
     assert signature("s3cret-orders", ext, body.encode()) == expected
 
@@ -127,7 +127,7 @@ accounts:
   # if it is admin, it could access all resources
   admin: true
 """
-"""As RocketMQ's distribution has it."""
+"""The file as RocketMQ's distribution ships it."""
 
 
 def test_the_file_that_rocketmq_ships_is_taken_over() -> None:

@@ -1,4 +1,4 @@
-"""Requests that the broker sends to clients are authorised, and memberships end with the rights for them."""
+"""Requests from the broker to clients are authorized, and a membership ends when its rights are revoked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Accounts in a group of three replicas: known to all, whoever leads."""
+"""Accounts apply on all three replicas of a group, whichever is the leader."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ async def test_no_account_is_made_while_a_replica_is_down(autojump_clock: MockCl
 
 
 async def test_a_removed_account_ends_within_a_second_and_others_do_not_notice(autojump_clock: MockClock) -> None:
-    """Under load, by way of every replica; one account changes its secret meanwhile."""
+    """Under load through every replica, while one account rotates its secret."""
     bills, renewed = Credentials("bills", "s3cret-bills"), Credentials("orders", "s3cret-renewed")
     async with open_cluster() as cluster:
         address = (await cluster.ready()).replica().address
@@ -102,7 +102,7 @@ async def test_a_removed_account_ends_within_a_second_and_others_do_not_notice(a
 
 
 async def test_a_replica_that_starts_alone_lets_nobody_in(autojump_clock: MockClock) -> None:
-    """It cannot know how its log goes on, and its last snapshot is of a time without accounts."""
+    """It cannot tell which entries are committed, and its last snapshot predates the accounts."""
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         address = leader.replica().address
@@ -150,7 +150,7 @@ async def test_a_replica_that_never_heard_of_the_first_accounts_commit_lets_nobo
 async def test_a_replica_that_crashes_just_after_the_first_account_opens_for_nobody(
     autojump_clock: MockClock, more: bool, seconds: float
 ) -> None:
-    """Its last snapshot is older, and what it feeds its tables with is far from the account when it opens."""
+    """Its last snapshot predates the account, and replay is still far from that entry when it starts serving."""
     async with open_cluster() as cluster:
         leader, alone = await cluster.ready(), cluster.followers()[0]
         address = leader.replica().address
@@ -160,7 +160,7 @@ async def test_a_replica_that_crashes_just_after_the_first_account_opens_for_nob
             for _ in range(10):
                 await near.send("t", bytes(3 << 20))
             assert (await near.request(Code.AUTH_CREATE_USER, {}, FIRST)).code == 0
-        if more:  # tells the follower that the account is committed
+        if more:  # lets the follower learn that the account is committed
             async with open_user(cluster.world, address, account=ADMIN) as admin:
                 assert (await admin.send("t", b"x")).code == 0
         await until(lambda: alone.replica().state.accounts.by_name)

@@ -1,4 +1,4 @@
-"""`trimq account` at a real broker, and our client with the accounts that it makes."""
+"""`trimq account` against a real broker, and trimq's client with the accounts that it creates."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def address() -> Iterator[str]:
 
 @pytest.fixture
 def run(address: str, monkeypatch: pytest.MonkeyPatch) -> Run:
-    """Runs a command of `trimq account`; after `secrets` it logs in as ops."""
+    """Run a `trimq account` command. After `secrets`, it logs in as ops."""
 
     def command(*words: str, status: int = 0) -> str:
         done = CliRunner().invoke(main, ["account", *words, "-n", address])
@@ -122,7 +122,7 @@ accounts:
 
 @pytest.fixture
 def imported(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], str]:
-    """Imports a plain_acl.yml with these fields for `reporting`, as an admin that is not in the file."""
+    """Import a plain_acl.yml with these fields for `reporting`, as an admin that is not in the file."""
     run("add", "root", "--admin", "--secret", "s3cret-of-root")
     monkeypatch.setenv("TRIMQ_USER", "root")
     monkeypatch.setenv("TRIMQ_SECRET", "s3cret-of-root")
@@ -156,7 +156,7 @@ def test_the_first_import_completes(run: Run, tmp_path: Path, monkeypatch: pytes
     monkeypatch.setenv("TRIMQ_USER", "chief")
     monkeypatch.setenv("TRIMQ_SECRET", "s3cret-chief")
     run("test", "reporting", "send", "orders")
-    # The import changes the secret with which it signs, and completes all the same.
+    # The import changes the secret that it signs with, and still completes.
     (tmp_path / "plain_acl.yml").write_text(PLAIN_ACL.replace("s3cret-chief", "s3cret-newer") % "")
     run("import", str(tmp_path / "plain_acl.yml"))
     monkeypatch.setenv("TRIMQ_SECRET", "s3cret-newer")
@@ -188,7 +188,7 @@ def test_the_owner_of_a_group_lists_its_dead_letters(address: str, run: Run, mon
                 for command in (created, back):
                     assert (await mq.admin.invoke(replicas.leader or "", command)).code == 0
                 with trio.fail_after(30):
-                    while await mq.instance.routes.refresh(f"%DLQ%{group}") is None:  # noqa: ASYNC110  (no event tells)
+                    while await mq.instance.routes.refresh(f"%DLQ%{group}") is None:  # noqa: ASYNC110  (no event to wait for)
                         await trio.sleep(0.02)
 
     trio.run(fail_for_good)

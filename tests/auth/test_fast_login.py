@@ -1,4 +1,4 @@
-"""The compiled reader of signed requests says what the long way says, or nothing."""
+"""The compiled parser of signed requests either agrees with the Python one or declines the request."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ def test_who_signed_is_known_and_nobody_else(
     assert not fast_login.is_known({b"310": known[read[0]]}, frame)
     at = data.draw(st.integers(0, len(frame) - 1))
     spoiled = frame[:at] + bytes([frame[at] ^ 1]) + frame[at + 1 :]
-    if fast_login.is_known(known, spoiled):  # what no signature covers: the opaque, names of fields
-        with suppress(ProtocolError):  # a number that is none
+    if fast_login.is_known(known, spoiled):  # the opaque and field names are not signed
+        with suppress(ProtocolError):  # an invalid number
             command = decode(spoiled)
             assert signed_bytes(command.ext, command.body) == read[2]
 

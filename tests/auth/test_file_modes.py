@@ -21,7 +21,7 @@ def usual_umask() -> Iterator[None]:
 
 
 def run_broker(folder: Path) -> Path:
-    """Returns the root of its store."""
+    """Run a broker and return the root of its store."""
     with BrokerThread(directory=folder) as broker, trimq.blocking.connect(broker.namesrv) as mq:
         mq.send("orders", b"42")
     [lock] = folder.rglob("lock")

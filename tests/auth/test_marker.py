@@ -1,7 +1,8 @@
-"""No byte of a forbidden topic's messages reaches a restricted account, by any request or gRPC call.
+"""No byte of a forbidden topic's messages reaches a restricted account, through any request or gRPC call.
 
-A marker is planted in the body, keys and properties of messages in every state. The restricted account then tries
-every route of the broker with every combination of topic, group and log position, and all that it receives is searched.
+A marker is planted in the body, keys and properties of messages in every state. The restricted account then tries every
+route of the broker with every combination of topic, group and log position, and all responses are searched for the
+marker.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ async def plant(admin: User) -> None:
 
 
 async def positions_of(replica: Replica) -> list[int]:
-    """Where the marked records lie."""
+    """Return the log positions of the marked records."""
     found = []
     for topic in list(replica.state.topics.all()):
         for queue in range(topic.read_queues):
@@ -83,7 +84,7 @@ async def positions_of(replica: Replica) -> list[int]:
 
 
 def request(topic: str, group: str, position: int) -> tuple[dict[str, str], bytes]:
-    """Fields and a body that have what any route looks for."""
+    """Return header fields and a body that satisfy every route."""
     fields = dict.fromkeys(("topic", "originTopic"), topic)
     fields |= dict.fromkeys(("consumerGroup", "group", "compareGroup", "groupName"), group)
     fields |= dict.fromkeys(("offset", "commitLogOffset"), str(position))
@@ -102,7 +103,7 @@ def request(topic: str, group: str, position: int) -> tuple[dict[str, str], byte
 
 
 async def leaking(user: User, codes: Any, topics: list[str], positions: list[int]) -> set[int]:
-    """The request codes whose responses hold the marker."""
+    """Return the request codes whose responses contain the marker."""
     tries = [(topic, group, positions[0]) for topic, group in itertools.product(topics, GROUPS)]
     tries += [("sales", "shop", position) for position in positions]
     found = set()
@@ -112,7 +113,7 @@ async def leaking(user: User, codes: Any, topics: list[str], positions: list[int
             if MARKER in f"{response.ext} {response.remark} {bytes(response.body)!r}":
                 found.add(code)
             if response.code == ResponseCode.NO_PERMISSION and "needs an admin" in response.remark:
-                break  # whatever it names
+                break  # refused regardless of the arguments
     return found
 
 
@@ -192,7 +193,7 @@ async def test_a_restricted_account_never_receives_the_marker(
         for each in (*tries, *(("sales", "shop", position) for position in positions)):
             for name, message in grpc_requests(*each).items():
                 await grpc.ended(grpc.call(name, message.SerializeToString(), **grpc.about))
-        await trio.sleep(15)  # whatever was sent back has arrived in the account's own topics
+        await trio.sleep(15)  # wait until sent-back messages reach the account's own topics
         readers = {Code.PULL_MESSAGE, Code.LITE_PULL_MESSAGE, Code.POP_MESSAGE, Code.PEEK_MESSAGE}
         assert not await leaking(spy, readers, ["sales", "%RETRY%shop", "%DLQ%shop"], positions[:1])
         assert not [each for each in spy.notices if MARKER in f"{each.ext} {bytes(each.body)!r}"]
@@ -206,7 +207,7 @@ async def test_a_restricted_account_never_receives_the_marker(
 
 
 def test_logical_queues_and_messages_in_transit_are_as_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replica groups pass such requests on under their own account, and ask each other for single pieces."""
+    """Replica groups forward these requests under their own account, and read mapping items from each other."""
     readers = (Code.PULL_MESSAGE, Code.LITE_PULL_MESSAGE, Code.QUERY_MESSAGE, Code.VIEW_MESSAGE_BY_ID)
     between_groups = ({}, {"lo": "false", "generation": "0"}, {"hops": "1", "origin": "10.0.0.1:1"})
 

@@ -1,4 +1,4 @@
-"""A replica group without accounts in a cluster that has some serves no client, however it came to be."""
+"""In a cluster with accounts, a replica group that has none serves no client, however it was created."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Brokers prove to name servers, slaves to their master, and peers to each other, that they belong to the cluster."""
+"""Node authentication: brokers to name servers, slaves to their master, and peers to each other."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_a_slave_signs_when_it_asks_its_master_to_join(autojump_clock: Moc
 async def test_a_rolling_restart_brings_the_key_and_another_one_asks_for_it(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Under load that logs in from the start. Nothing acknowledged is lost, and in the end a node without it is out."""
+    """Under authenticated load. No acknowledged message is lost, and in the end a node without the key is refused."""
     acked: list[bytes] = []
     sending = trio.CancelScope()
 

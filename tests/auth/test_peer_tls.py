@@ -1,4 +1,4 @@
-"""TLS between replicas: both ends show a certificate, plain text only until it is required, nothing lost on the way."""
+"""Mutual TLS between replicas: plaintext is accepted only until TLS is required, and switching loses no message."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def tls_of(files: Path, host: str, *, required: bool = False, authority: str = "
 
 @asynccontextmanager
 async def met(here: Network, there: Network) -> AsyncIterator[tuple[Stream, Stream, bytes]]:
-    """A connection from one network to the other, after its first words: both ends, and what arrived, or why not."""
+    """Connect two networks and send the first bytes. Yield both ends, and the bytes received or the error text."""
     send, receive = trio.open_memory_channel[tuple[Stream, bytes]](1)
     done = trio.Event()
 
@@ -110,7 +110,7 @@ async def test_plain_text_works_until_tls_is_required_on_either_side(
 
 
 async def refused(here: Network, there: Network) -> bool:
-    """Whether a connection cannot be made, though somebody answers."""
+    """Return whether the connection fails although the server is listening."""
 
     async def hang_up(stream: Stream) -> None:
         with suppress(ConnectionError):

@@ -1,4 +1,4 @@
-"""Rights at work: every request code that is served, and 200 that are not, asked by everybody."""
+"""Authorization of every served request code, and 200 unserved ones, for every kind of account."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.trio
 
 
 RIGHTS: dict[int, Right] = {code: declared.right for code, (_, declared) in DECLARED.items()}
-"""Of every request that is served."""
+"""The right that each served request needs."""
 NOT_SERVED = range(5_000, 5_200)
 NAMES = {TOPIC: "t", GROUP: "g"}
 HOLDERS = {
@@ -48,7 +48,7 @@ HOLDERS = {
     "updater": [(TOPIC, UPDATE), (GROUP, UPDATE), (GROUP, GET)],
     "deleter": [(TOPIC, DELETE), (GROUP, DELETE)],
 }
-"""What each account may do: with the topic `t`, the group `g`, the cluster."""
+"""The permissions of each account on the topic `t`, the group `g` and the cluster."""
 QUEUE = MQ(topic="t", brokerName="broker-a", queueId=0)
 BODIES = {
     Code.UPDATE_AND_CREATE_TOPIC_LIST: b'{"topicConfigList": [{"topicName": "t"}]}',
@@ -67,11 +67,11 @@ BODIES = {
     Code.BATCH_ACK_MESSAGE: BatchAckRequest(acks=[BatchAck(group="g", topic="t", start=0, queue=0, pop_ms=0, bits="")])
     .to_json(),
 }  # fmt: skip
-"""Of the requests that name what they touch in their body."""
+"""Bodies for the requests that name their resources in the body."""
 
 
 def fields(code: int, user: str) -> dict[str, str]:
-    """The names that the table looks for; of everything else, nothing."""
+    """Return only the header fields that authorization reads."""
     needs = [need for need in RIGHTS.get(code, ADMIN) if not callable(need.names)]
     named = {field: NAMES[need.kind] for need in needs for field in need.names}
     own = {Code.AUTH_GET_USER: {"username": user}, Code.AUTH_GET_ACL: {"subject": f"User:{user}"}}

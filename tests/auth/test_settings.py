@@ -1,4 +1,4 @@
-"""Security settings of brokers and name servers are read as they are meant, or stop the start."""
+"""Security settings of brokers and name servers are either parsed correctly or prevent startup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""TLS beside plain text on one port: who is let in, who is checked, and what happens when certificates change."""
+"""TLS and plaintext on one port: which clients are accepted, certificate verification, and certificate rotation."""
 
 from __future__ import annotations
 

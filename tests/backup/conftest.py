@@ -1,4 +1,4 @@
-"""Two clusters of one real broker each: one that is copied, one that is empty."""
+"""Two clusters of one real broker each: a source, and an empty destination."""
 
 from __future__ import annotations
 

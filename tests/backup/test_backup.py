@@ -1,4 +1,4 @@
-"""A cluster into files and back: what is there afterwards is what was there."""
+"""Backup and restore reproduce the contents of a cluster."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from trimq.wire.codes import RequestCode
 
 Names = Callable[[str], str]
 STAMPS = {"MSG_REGION", "TRACE_ON", "CLUSTER"}
-"""What each cluster writes into a message of its own."""
+"""The properties that each cluster adds to the messages it stores."""
 
 
 def run(*arguments: object, status: int = 0) -> Result:
@@ -41,14 +41,14 @@ def run(*arguments: object, status: int = 0) -> Result:
 
 
 def record(offset: int, **fields: Any) -> bytes:
-    """A stored message of the topic T."""
+    """Return a stored record of the topic T."""
     zero = ("queue_id", "position", "flag", "sys_flag", "born_ms", "store_ms", "reconsume_times", "prepared_offset")
     defaults = dict.fromkeys(zero, 0) | {"topic": b"T", "body": b"body", "properties": b"UNIQ_KEY\x01U%d" % offset}
     return pack_record(queue_offset=offset, born_host=bytes(8), store_host=bytes(8), **(defaults | fields))
 
 
 async def everything(namesrv: str, topic: str, groups: list[str]) -> dict[Any, Any]:
-    """Each queue's messages with all they carry, and where each group stands."""
+    """Return each queue's messages with all their fields, and each group's offsets."""
     found: dict[Any, Any] = {}
     async with trimq.connect(namesrv) as mq, mq.pull() as reader:
         for queue in await reader.queues(topic):
@@ -150,7 +150,7 @@ def test_an_interrupted_backup_goes_on_with_the_messages_of_its_beginning(
 
 
 async def waiting(namesrv: str, broker: str, topic: str) -> set[tuple[object, ...]]:
-    """Body, id, queue, time and level of what waits; each once."""
+    """Return the body, id, queue, due time and level of each pending delayed message."""
     async with trimq.connect(namesrv) as mq, mq.pull() as reader:
         records = [unpack_record(raw) async for raw in Waiting(mq, broker).read(reader, [topic])]
     names = (b"UNIQ_KEY", b"REAL_QID", b"TIMER_OUT_MS", b"DELAY")
@@ -177,7 +177,7 @@ def test_delayed_messages_wait_on_after_a_restore_and_come_once(
     before = trio.run(waiting, old, "old", topic)
     assert {each[0] for each in before} == {b"near", b"far", b"level"}
     assert "1 messages of 1 topics at old, 3 delayed ones" in run("backup", tmp_path, "-n", old, "-t", topic).stdout
-    # The time of one passes while it lies in the backup.
+    # Make one message fall due while it is in the backup.
     near = next(each for each in before if each[0] == b"near")
     path = archive.delayed_file(tmp_path, "old")
     (chunk,) = read_chunks(path)

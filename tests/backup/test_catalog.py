@@ -1,4 +1,4 @@
-"""Subscriptions, pop retries, schedules, cuts and accounts in a backup and a mirror."""
+"""Subscriptions, pop retries, schedules, savepoints and accounts in a backup and a mirror."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ HANG_S = 60
 
 @pytest.fixture
 def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A cluster of its own, for tests that copy all of it."""
+    """A separate cluster, for tests that copy a whole cluster."""
     with BrokerThread(tmp_path_factory.mktemp("source"), CONFIG, port=free_port(), broker_port=free_port()) as broker:
         yield broker.namesrv
 

@@ -1,4 +1,4 @@
-"""Damage that the checksum of a chunk does not reveal."""
+"""Backup corruption that a chunk's checksum does not detect."""
 
 from __future__ import annotations
 

@@ -18,7 +18,7 @@ from trimq.wire.command import Command
 
 
 async def lose_a_group(namesrv: str, topic: str) -> None:
-    """Register a replica group that has this topic, and take it away again."""
+    """Register a replica group that has this topic, then unregister it."""
     table = {name: {"topicName": name, "readQueueNums": 1, "writeQueueNums": 1, "perm": 6} for name in (topic, "lost")}
     body = json.dumps({"topicConfigSerializeWrapper": {"topicConfigTable": table}}).encode()
     with trio.socket.socket() as unused:

@@ -1,4 +1,4 @@
-"""Logical queues that have moved are copied into a cluster with other groups."""
+"""Logical queues that have moved are copied into a cluster with different replica groups."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ async def fill(namesrv: str) -> None:
         await producer.send(trimq.Message(topic="T", body=b"0"), queue=MOVES)
         await producer.send(trimq.Message(topic="T", body=b"later", delay=timedelta(hours=1)), queue=MOVES)
         header = CreateTopicHeader(topic="T", read_queue_nums=2, write_queue_nums=2, perm=6).to_ext()
-        for group, start in ((B, -1), (A, -1), (B, 10_000)):  # as mqadmin moves it: with a gap
+        for group, start in ((B, -1), (A, -1), (B, 10_000)):  # with a gap, as mqadmin leaves
             chain = [MappingItem(bname=A, queueId=1), MappingItem(bname=B, gen=1, logicOffset=start)]
             body = MappingDetail(bname=group, epoch=9, hostedQueues={1: chain}, topic="T", totalQueues=2).to_json()
             await session.request(

@@ -1,4 +1,4 @@
-"""A running cluster into another one: nothing is lost at the switch, and groups go on where they stood."""
+"""Mirroring a live cluster: the switchover loses nothing, and consumer groups resume at their offsets."""
 
 from __future__ import annotations
 
@@ -45,12 +45,12 @@ def test_a_cluster_is_followed_while_producers_and_consumers_run(
                         return
 
     async def once(copied: int) -> None:
-        """A run that is broken off as by Ctrl-C. A deadline would be that of every call in it, which then fails."""
+        """Run the mirror and cancel it, as Ctrl-C would. A deadline would instead make its calls fail."""
         async with trimq.connect(old) as source, trimq.connect(new) as target, trio.open_nursery() as nursery:
             mirror = Mirror(source, target, tmp_path / "m", [topic], {})
             nursery.start_soon(mirror.run, lambda _: None)
             with trio.fail_after(HANG_S):
-                while mirror.stands.copied < copied:  # noqa: ASYNC110  (a figure, without an event)
+                while mirror.stands.copied < copied:  # noqa: ASYNC110  (a counter, without an event)
                     await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
 
@@ -104,7 +104,7 @@ def test_a_copy_that_got_no_answer_says_that_it_can_go_on(old: str, fresh: Names
 
 
 async def everything_up_to(namesrv: str, topic: str, groups: list[str]) -> dict[object, object]:
-    """`everything` of a topic with more than one read's messages."""
+    """Like `everything`, for a topic with more messages than one read returns."""
     found: dict[object, object] = {}
     async with trimq.connect(namesrv) as mq, mq.pull() as reader:
         for queue in await reader.queues(topic):
@@ -126,7 +126,7 @@ def test_a_group_is_placed_so_that_it_misses_nothing() -> None:
     assert [track.place(offset) for offset in (90, 100, 105, 110, 500)] == [0, 0, 5, 10, 10]
     track.note([(120, 10), (121, 11)], 122)  # retention took ten messages at the source
     assert [track.place(offset) for offset in (109, 110, 119, 120, 121, 122)] == [9, 10, 10, 10, 11, 12]
-    track.note([(122, 14), (123, 15)], 124)  # two messages of somebody else came in between
+    track.note([(122, 14), (123, 15)], 124)  # another producer's two messages came in between
     assert track.foreign == 12
     assert [track.place(offset) for offset in (105, 121, 122, 123, 124)] == [5, 11, 12, 12, 12]
 

@@ -1,4 +1,4 @@
-"""A mirror's work around the switch: accounts, and retries that the source delivers late."""
+"""Mirroring around the switchover: accounts, and retries that the source delivers late."""
 
 from __future__ import annotations
 

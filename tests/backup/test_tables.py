@@ -19,7 +19,7 @@ def test_the_newest_value_of_a_key_in_several_queues_wins(
     topic, count = fresh("t"), 12
 
     async def fill() -> None:
-        """Each key has a value in every queue, and its newest in another one."""
+        """Give each key a value in every queue, with the newest value in a different queue for each key."""
         async with trimq.connect(old) as mq, mq.producer() as producer:
             await mq.admin.create_topic(topic, queues=count, compacted=True)
             for turn in range(count):

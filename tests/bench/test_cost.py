@@ -1,7 +1,7 @@
-"""A guard by counts, not by seconds: what one message costs on its way, in calls, requests to the system and memory.
+"""Performance regression tests that count the function calls, system calls and memory per message.
 
-Seconds differ by a factor of five on a shared machine, counts hardly differ. A bound is the count that was measured
-when it was written, and a tenth more: what goes beyond has to be worth it.
+On a shared machine, timings vary fivefold but counts hardly vary. Each bound is a measured count plus 10%. Raise one
+only for a change that is worth the cost.
 """
 
 from __future__ import annotations
@@ -93,11 +93,11 @@ def test_a_message(replica: Replica, numbered: bool, bound: float) -> None:
 
 @pytest.mark.parametrize(("ext", "bound"), [({}, 0.37), ({"i": "UNIQ_KEY\x01%012d\x02"}, 12.5)], ids=["bare", "id"])
 def test_a_send_of_a_run(ext: dict[str, str], bound: float) -> None:
-    """From the frame on, with its answer."""
+    """Counts from decoding the frame to writing the response."""
     pytest.importorskip("broker.log.fast_path", reason="no C compiler where trimq was installed")
     server = Server(runs=True)
     frames = [frame({key: value % n for key, value in ext.items()}, body=bytes(100)) for n in range(COUNT)]
-    Server(runs=True).serve(frames)  # fills the caches of the process, whichever test ran before
+    Server(runs=True).serve(frames)  # warm the process's caches, regardless of test order
     assert calls(lambda: server.serve(frames)) / COUNT < bound
     assert server.taken == COUNT
 
@@ -117,7 +117,7 @@ def test_a_deferred_send_of_a_run(special: str, bound: float) -> None:
 
 
 def test_the_signature_of_a_send() -> None:
-    """What an account costs, once a send like it was admitted."""
+    """The cost of authentication once a similar send has been authorized."""
     pytest.importorskip("broker.auth.fast_login", reason="no C compiler where trimq was installed")
     policies = (Policy("Topic:T", ("Pub",)),)
     access = Access({"orders": Account("orders", (Secret("s3cret-orders"),), policies=policies)})
@@ -143,8 +143,8 @@ def test_an_element_of_a_batch(replica: Replica, properties: bytes, bound: float
 
 
 def test_a_message_of_the_library_among_many(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With 256 tasks that send one message after the other; Trio and the scripted broker are counted, too."""
-    # Where OpenTelemetry is in use, by another test for instance, messages carry its context.
+    """256 tasks each send one message at a time. The count includes Trio and the scripted broker."""
+    # If OpenTelemetry is in use, for example by another test, messages carry its context.
     monkeypatch.delitem(sys.modules, "opentelemetry.trace", raising=False)
 
     async def body() -> None:
@@ -158,7 +158,7 @@ def test_a_message_of_the_library_among_many(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_memory_of_a_message_in_flight(replica: Replica) -> None:
-    """Blocks that stay allocated until it is acknowledged: what a garbage collection walks."""
+    """Counts the blocks that stay allocated until the acknowledgement, which garbage collection must traverse."""
     client = Deaf()
     requests = [(message(body=bytes(100), properties=IDENTIFIED % n), Response(client, n, 0)) for n in range(COUNT)]
     gc.collect()
@@ -171,7 +171,7 @@ def test_memory_of_a_message_in_flight(replica: Replica) -> None:
 
 @pytest.mark.trio
 async def test_a_message_alone_on_all_three_nodes(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    """From the client's request to its answer: calls in all nodes and the client, and what these ask of the system."""
+    """Counts function and system calls in the client and all nodes, from request to response."""
     requested: Counter[str] = Counter()
 
     def count(owner: type, name: str) -> None:
@@ -198,7 +198,8 @@ async def test_a_message_alone_on_all_three_nodes(autojump_clock: MockClock, mon
                 for _ in range(ALONE):
                     await user.send("T", bytes(100))
     assert found["calls"] / ALONE < 3_850
-    # There and back for the client and for two followers; each node writes and syncs once, and its marks now and then.
+    # One round trip each for the client and two followers. Each node writes and syncs once, and occasionally writes its
+    # marks.
     for name, bound in {"send_all": 6.6, "receive_some": 6.6, "write": 3.5}.items():
         assert 0 < requested.pop(name) / ALONE < bound, name
     assert sum(requested.values()) / ALONE < 0.5, requested

@@ -1,4 +1,4 @@
-"""The measuring itself: requests that brokers understand, counts and ratios that are right, pages that do not lie."""
+"""The benchmark harness sends valid requests, and its counts, ratios and report pages are correct."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def test_rabbitmq_confirmations_are_counted_once() -> None:
 
 
 class Echo:
-    """Answers every request of one connection."""
+    """Responds to every request on one connection."""
 
     def __init__(self) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))

@@ -1,4 +1,4 @@
-"""Several broker processes in one test: each a host of its own, with replicas of the same groups."""
+"""An in-memory cluster for tests: several broker processes on separate hosts, with replicas of the same groups."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def group_name(group: int) -> str:
 
 
 def raft_config(number: int, group: int = 0, *, nodes: int = 3, **changes: object) -> BrokerConfig:
-    """The replica of a group on one node."""
+    """Return the configuration of a Raft group's replica on one node."""
     name = group_name(group)
     fields: dict[str, object] = {
         "strategy": Strategy.RAFT,
@@ -50,7 +50,7 @@ def raft_config(number: int, group: int = 0, *, nodes: int = 3, **changes: objec
 
 
 def slave_config(number: int, group: int = 0, *, strategy: Strategy, **changes: object) -> BrokerConfig:
-    """Node 0 has the master, the others its slaves."""
+    """Return the configuration of a master-slave replica. Node 0 is the master."""
     name = group_name(group)
     fields: dict[str, object] = {
         "broker_role": (BrokerRole.SYNC_MASTER if strategy is Strategy.SYNC else BrokerRole.ASYNC_MASTER)
@@ -98,7 +98,7 @@ class Node(Machine):
         self._stop.set()
 
     async def stop(self) -> None:
-        """SIGTERM."""
+        """Stop gracefully, as on SIGTERM."""
         self._stop.set()
         await self._down.wait()
 
@@ -130,7 +130,7 @@ class Cluster:
         return slave_config(number, group, strategy=self.strategy, **self.changes)
 
     def leader(self, group: int = 0) -> Node | None:
-        """The node whose replica is the ready leader."""
+        """Return the node whose replica is the ready leader, if any."""
         for node in self.nodes:
             if node.broker is not None and len(node.broker.replicas) > group and node.replica(group).ready:
                 return node
@@ -149,7 +149,7 @@ class Cluster:
 
 @asynccontextmanager
 async def open_cluster(groups: int = 1, *, world: World | None = None, **changes: Any) -> AsyncIterator[Cluster]:
-    """Three started nodes; ready leaders are the test's to wait for."""
+    """Start three nodes. The test must wait for their leaders to be ready."""
     async with trio.open_nursery() as nursery:
         cluster = Cluster(world or World(), nursery, groups, changes)
         for node in cluster.nodes:
@@ -164,7 +164,7 @@ async def open_cluster(groups: int = 1, *, world: World | None = None, **changes
 async def open_master_slave(
     strategy: Strategy, *, slaves: int = 2, world: World | None = None, **changes: Any
 ) -> AsyncIterator[Cluster]:
-    """A name server, a master on node 0 and its slaves, in sync."""
+    """Start a name server, a master on node 0 and its slaves, and wait until they are in sync."""
     world = world or World()
     async with trio.open_nursery() as nursery:
         await nursery.start(partial(serve_namesrv, NamesrvConfig(), world.at(NAMESRV.partition(":")[0])))
@@ -180,7 +180,7 @@ async def open_master_slave(
 
 
 def in_sync(cluster: Cluster) -> tuple[str, ...]:
-    """What the master says."""
+    """Return the replicas that the master reports as in sync."""
     master = cluster.leader()
     if master is None:
         return ()

@@ -1,4 +1,4 @@
-"""A pop consumer that speaks frames: pops, keeps handles as RocketMQ's client makes them, acknowledges."""
+"""A pop consumer that sends raw requests, and builds receipt handles as RocketMQ's client does."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ class Popped:
     body: bytes
     handle: pop.Handle
     topic: str
-    """Where it lies."""
+    """The topic in which the message is stored."""
     message: MessageExt
     count: int = 0
-    """Ordered: how often it was given out before."""
+    """For an ordered pop, the number of earlier deliveries."""
 
 
 class PopUser:
@@ -114,7 +114,7 @@ class PopUser:
         return (await self.user.request(RequestCode.BATCH_ACK_MESSAGE, body=body)).code
 
     async def hide(self, popped: Popped, invisible_ms: int) -> int:
-        """Changes the handle as RocketMQ's client does."""
+        """Change the invisible time, and update the handle as RocketMQ's client does."""
         header = ChangeInvisibleHeader(
             consumer_group=self.group,
             topic=popped.topic,

@@ -22,7 +22,7 @@ from trimq.wire.signature import Credentials
 
 
 def local_config(**changes: object) -> BrokerConfig:
-    """A group of one replica."""
+    """Return the configuration of a replica group with one replica."""
     fields: dict[str, object] = {
         "strategy": Strategy.LOCAL,
         "listen_port": 10911,
@@ -36,7 +36,7 @@ def local_config(**changes: object) -> BrokerConfig:
 
 
 class User:
-    """A client that speaks frames."""
+    """A client that sends raw requests."""
 
     def __init__(self, client: RemotingClient, address: str) -> None:
         self.client = client
@@ -112,7 +112,7 @@ class User:
 
 
 async def drained(user: User, topic: str, queue: int, end: int, *, start: int = 0) -> list[MessageExt]:
-    """All messages of a queue from `start` to `end`, however many pulls that takes."""
+    """Return a queue's messages from `start` to `end`, using as many pulls as needed."""
     found: list[MessageExt] = []
     at = start
     while at < end:
@@ -124,7 +124,7 @@ async def drained(user: User, topic: str, queue: int, end: int, *, start: int = 
 
 
 def messages(response: Command) -> list[MessageExt]:
-    """The messages in a pull's answer."""
+    """Return the messages in a pull response."""
     return decode_messages(response.body)
 
 
@@ -132,7 +132,7 @@ def messages(response: Command) -> list[MessageExt]:
 async def open_user(
     world: World, address: str, *, host: str = "10.0.9.1", account: Credentials | None = None
 ) -> AsyncIterator[User]:
-    """A connection of its own to a broker; with an account its requests are signed."""
+    """Open a new connection to a broker. With an account, its requests are signed."""
     notices: list[Command] = []
 
     def on_request(addr: str, command: Command) -> Command | None:
@@ -147,7 +147,7 @@ async def open_user(
 
 @asynccontextmanager
 async def open_local(world: World | None = None, **changes: object) -> AsyncIterator[tuple[Replica, User, World]]:
-    """A ready broker with one local replica, and a user of it."""
+    """Start a ready broker with one local replica, and connect a client to it."""
     world = world or World()
     broker: Broker
     async with open_broker([local_config(**changes)], world.env()) as broker:

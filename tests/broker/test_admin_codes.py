@@ -1,4 +1,4 @@
-"""What operators ask: statistics, insides, connected clients, changes of configuration, and who may ask for them."""
+"""Admin requests: statistics, internals, connected clients, configuration changes, and their access control."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from trimq.wire.headers.offset import UpdateOffsetHeader
 
 pytestmark = pytest.mark.trio
 HOST = "10.0.0.1"
-"""The broker's own."""
+"""The broker's own address."""
 
 
 @asynccontextmanager
 async def at_the_machine(*allowed: str) -> AsyncIterator[tuple[Replica, User, User, World]]:
-    """A broker with two users: one on another host, one on the broker's own."""
+    """Start a broker with two clients: one on another host, and one on the broker's host."""
     async with (
         open_local(admin_allow=allowed) as (replica, far, world),
         open_user(world, replica.address, host=HOST) as near,
@@ -38,7 +38,7 @@ async def at_the_machine(*allowed: str) -> AsyncIterator[tuple[Replica, User, Us
 
 
 def body(response: Command) -> Any:
-    """The answer's body. Any: it is what the tools parse."""
+    """Return the parsed JSON body of a response."""
     assert response.code == ResponseCode.SUCCESS, (response.code, response.remark)
     return json.loads(bytes(response.body))
 
@@ -48,7 +48,7 @@ async def consumed(user: User, topic: str, queue: int, offset: int, group: str =
     assert (await user.request(Code.UPDATE_CONSUMER_OFFSET, header.to_ext())).code == 0
 
 
-# --- who may
+# --- access control
 
 
 @pytest.mark.parametrize(
@@ -124,7 +124,7 @@ async def test_the_configuration_has_what_export_tools_read_without_asking(autoj
         assert {"filterServerNums", "maxMessageSize", "slaveReadEnable", "traceOn", "useTLS"} <= shown.keys()
 
 
-# --- many at once
+# --- bulk requests
 
 
 async def test_topics_and_groups_are_created_in_lists_all_or_none(autojump_clock: MockClock) -> None:
@@ -163,7 +163,7 @@ async def test_topics_and_groups_are_created_in_lists_all_or_none(autojump_clock
         assert (await user.request(Code.GET_SUBSCRIPTIONGROUP_CONFIG, {"group": "three"})).code == 26
 
 
-# --- how groups stand
+# --- consumer group progress
 
 
 async def test_progress_of_every_group_time_spans_and_copies(autojump_clock: MockClock) -> None:
@@ -197,7 +197,7 @@ async def test_progress_of_every_group_time_spans_and_copies(autojump_clock: Moc
         assert copied.code == ResponseCode.SUCCESS
         offset = await user.request(Code.QUERY_CONSUMER_OFFSET, {"consumerGroup": "h", "topic": "T", "queueId": "0"})
         assert offset.ext["offset"] == "3"
-        await user.pull("T", 0, 3, group="h")  # it is there now: its commits count again
+        await user.pull("T", 0, 3, group="h")  # it has followed the reset, so its commits apply again
         await consumed(user, "T", 0, 4, "h")
         wanted = {"topic": "T", "compareGroup": "h", "filterGroups": "g"}
         assert body(await user.request(Code.QUERY_CORRECTION_OFFSET, wanted))["correctionOffsets"] == {"0": 3}
@@ -205,7 +205,7 @@ async def test_progress_of_every_group_time_spans_and_copies(autojump_clock: Moc
         assert body(await user.request(Code.QUERY_CORRECTION_OFFSET, wanted))["correctionOffsets"] == {"0": 2**63 - 1}
 
 
-# --- insides
+# --- internals
 
 
 async def test_index_units_with_what_a_groups_filter_takes(autojump_clock: MockClock) -> None:
@@ -281,7 +281,7 @@ putMessageSizeTotal putMessageTimesTotal queryThreadPoolQueueCapacity queryThrea
 queryThreadPoolQueueSize remainTransientStoreBufferNumbs sendThreadPoolQueueCapacity
 sendThreadPoolQueueHeadWaitTimeMills sendThreadPoolQueueSize startAcceptSendRequestTimeStamp
 """
-"""What rocketmq-exporter reads as whole numbers; one that is missing ends its round."""
+"""The fields that rocketmq-exporter parses as integers. A missing one aborts its scrape."""
 
 
 async def test_the_runtime_figures_have_what_exporters_read_without_asking(autojump_clock: MockClock) -> None:
@@ -364,7 +364,7 @@ async def test_a_consumer_is_asked_and_its_answer_passed_on(autojump_clock: Mock
 
 
 class Wire:
-    """A connection that only remembers."""
+    """A connection that only records what is sent."""
 
     peer = "10.0.9.9:1"
 
@@ -396,7 +396,7 @@ async def test_a_client_that_does_not_answer_or_leaves_is_given_up(autojump_cloc
     async def respond() -> None:
         await trio.sleep(1)
         number = wire.sent[-1].opaque
-        calls.responded(other, Command(code=9, opaque=number, flag=FLAG_RESPONSE))  # another connection's own number
+        calls.responded(other, Command(code=9, opaque=number, flag=FLAG_RESPONSE))  # an opaque of another connection
         calls.responded(wire, Command(code=7, opaque=number, flag=FLAG_RESPONSE))
 
     async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""No operator's request is answered 0 without its effect: every code is sent, the state compared before and after."""
+"""No admin request succeeds without taking effect. Each code is sent, and the state is compared before and after."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ CHANGES: Mapping[int, Word] = {
     Code.UPDATE_AND_CREATE_TOPIC: changing("topics", **topic("New")),
     Code.UPDATE_AND_CREATE_TOPIC_LIST: changing("topics", body={"topicConfigList": [{"topicName": "New"}]}),
     Code.DELETE_TOPIC_IN_BROKER: changing("topics", "offsets", "progress", topic="T"),
-    Code.PURGE_TOPIC: changing("settings", topic="T"),  # the feature level; test_topic_retention has the queues
+    Code.PURGE_TOPIC: changing("settings", topic="T"),  # the feature level; test_topic_retention checks the queues
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: changing("groups", body={"groupName": "g", "retryMaxTimes": 3}),
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: changing(
         "groups", "topics", body={"groupConfigList": [{"groupName": "g", "retryQueueNums": 4}]}
@@ -75,23 +75,26 @@ REFUSED_HERE: Mapping[int, Mapping[str, object]] = {
     Code.PROMOTE_MASTER: {"group": "broker-a", "node": "n0"},
     Code.TRUST_LOG: {"group": "broker-a", "node": "n0"},
 }
-"""What a group of one replica cannot do. Their effects in larger groups are in `tests/broker/test_raft_brokers.py`,
-`test_master_slave_brokers.py` and the drills."""
+"""Requests that a group of one replica cannot perform.
+
+Their effects in larger groups are tested in `tests/broker/test_raft_brokers.py`, `test_master_slave_brokers.py` and the
+drills.
+"""
 
 OF_LOGICAL_QUEUES = {
     Code.UPDATE_AND_CREATE_STATIC_TOPIC, Code.MOVE_QUEUES, Code.HAND_OVER_QUEUES, Code.RELEASE_ITEMS,
     Code.LIST_LEFTOVERS,
 }  # fmt: skip
-"""They need several groups: `test_logical_queues.py`."""
+"""Requests that need several replica groups. See `test_logical_queues.py`."""
 
 OF_LITE_TOPICS = {
     Code.GET_BROKER_LITE_INFO, Code.GET_PARENT_TOPIC_INFO, Code.GET_LITE_TOPIC_INFO, Code.GET_LITE_CLIENT_INFO,
     Code.GET_LITE_GROUP_INFO, Code.TRIGGER_LITE_DISPATCH,
 }  # fmt: skip
-"""They change no table: `tests/spec/test_lite_topics.py`."""
+"""Requests that change no table. See `tests/spec/test_lite_topics.py`."""
 
 ALREADY_SO = {Code.CLEAN_EXPIRED_CONSUMEQUEUE, Code.CLEAN_UNUSED_TOPIC}
-"""What they ask for is always so; the answer says it."""
+"""Requests for cleanup that is never needed, which the response says."""
 
 LOOKS = {
     Code.GET_ALL_TOPIC_CONFIG, Code.GET_TOPIC_CONFIG, Code.GET_SYSTEM_TOPIC_LIST_FROM_BROKER, Code.GET_TOPIC_STATS_INFO,
@@ -103,11 +106,11 @@ LOOKS = {
     Code.GROUP_STATUS, Code.VIEW_BROKER_STATS_DATA, Code.QUERY_CONSUME_QUEUE, Code.GET_BROKER_HA_STATUS,
     Code.GET_BROKER_EPOCH_CACHE, Code.LIST_TOPIC_TOTALS,
 }  # fmt: skip
-"""What only tells, or passes a question on to a consumer (`test_admin_codes.py`)."""
+"""Requests that only read, or that are forwarded to a consumer. See `test_admin_codes.py`."""
 
 
 def tables(replica: Replica) -> dict[str, Any]:
-    """Everything that the group keeps, by table. Any: plain data."""
+    """Return the replica group's whole state as plain data, by table."""
     kept: dict[str, Any] = cbor2.loads(replica.state.snapshot()())
     return {
         name: table for name, table in kept.items() if isinstance(table, dict) and name not in ("ids", "change_times")
@@ -115,7 +118,7 @@ def tables(replica: Replica) -> dict[str, Any]:
 
 
 async def prepare(user: User) -> None:
-    """A topic with messages; two consumer groups, of which g has read two of them."""
+    """Create a topic with messages and two consumer groups, of which g has read two messages."""
     for _ in range(3):
         await user.send("T", b"x")
     for group in ("g", "h"):
@@ -209,9 +212,9 @@ async def test_settings_of_consumer_groups_without_an_effect_are_refused_by_name
 
 
 ACCOUNTS = {*range(3001, 3011), *range(50, 54), Code.LIST_AUDIT}
-"""`tests/auth/test_access.py`."""
+"""Tested in `tests/auth/test_access.py`."""
 CATALOG = {Code.GET_CATALOG, Code.MERGE_CATALOG}
-"""`tests/broker/test_catalog.py`."""
+"""Tested in `tests/broker/test_catalog.py`."""
 
 
 OF_OPERATORS = (

@@ -1,7 +1,7 @@
-"""Whatever a broker accepts, by any entrance, survives every background task that reads it again.
+"""Any message that a broker accepts, by any kind of send, survives every background task that reads it later.
 
-Messages are drawn, by seed, from values that have broken brokers: separator bytes, invalid UTF-8, properties that fill
-a record, names with a meaning and nonsense for a value, and numbers at the ends of their fields.
+Messages are drawn from a seed, using values known to break brokers: separator bytes, invalid UTF-8, properties that
+fill a record, reserved property names with invalid values, and numbers at the limits of their fields.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ COUNT = 40
 INT_MAX, LONG_MAX = (1 << 31) - 1, (1 << 63) - 1
 
 ROUTING = {name.decode() for name in properties.DELAYS} | {"TRAN_MSG", "TIMER_DEL_UNIQKEY", "PGROUP"}
-"""These choose the path, which each test does itself."""
+"""Properties that select a message's path, which each test sets itself."""
 NAMES = [each.encode() for each in sorted((properties.RESERVED - ROUTING) | {properties.PRIORITY, "SCHEDULE", "n"})]
 VALUES = [
     b"35=D\x0149=X", b"\x01", b"\x00", b"\x1b[2J\n", b"\xff\xfe", b"\xed\xa0\x80", "²٣中\U0001f600".encode(), b" ",
@@ -111,7 +111,7 @@ def atomic(message, topic):
 
 
 async def send_drawn(user, seed, topic, extra=b"", entrances=(single, binary, batch, atomic)):
-    """Body → (the value of the property `user` as it was sent, the response), of those that were accepted."""
+    """Send random messages. Return the `user` property and the response of each accepted one, by body."""
     rng, accepted = random.Random(f"{seed} {topic}"), {}
     for number in range(COUNT):
         message, entrance = draw(rng, number, extra), rng.choice(entrances)

@@ -1,4 +1,4 @@
-"""Members that leave the choice of their queues to the broker."""
+"""Queue assignment by the broker."""
 
 from __future__ import annotations
 

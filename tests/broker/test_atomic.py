@@ -1,4 +1,4 @@
-"""Code 9021 by frames: one entry, recognised when it is repeated, also by the next leader."""
+"""Raw atomic sends (code 9021) are stored as one entry and deduplicated on retry, even by the next leader."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ ONE_NODE = CALM(nodes=1)
 
 
 async def lag(sim: Simulation, mq: Client, group: str = "g") -> int:
-    """The client's number, which the metrics must agree with."""
+    """Return the lag that the client reports, and check that the metrics agree."""
     messages = (await mq.admin.lag(group)).messages
     families = await sim.leader("broker-a").replicas()[0].parts.lag.families()
     assert sum(value for labels, value in families[0].samples if labels["consumer_group"] == group) == messages

@@ -50,7 +50,7 @@ class Handler(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def s3(monkeypatch):
-    """Every host name leads here, and the client's delays are recorded instead of slept."""
+    """Resolves every host name to this server, and records the client's delays instead of sleeping."""
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.requests, server.objects, server.failures, server.failure_headers, server.delays = [], {}, [], {}, []
         here = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", server.server_address)]

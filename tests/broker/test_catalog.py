@@ -1,4 +1,4 @@
-"""The catalog between replica groups: what a new one copies, what a merge adds, and who may read what."""
+"""Catalog propagation between replica groups: copying to a new group, merging, and read access."""
 
 from __future__ import annotations
 

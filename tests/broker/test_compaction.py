@@ -51,7 +51,7 @@ async def compacted(sim: Simulation) -> None:
 
 
 async def outlive_the_log(sim: Simulation, mq: Client, rounds: int = 80) -> None:
-    """Until no node that runs has any of the segments that there are now."""
+    """Write until retention has deleted all current segments on every running node."""
     end = leader(sim).store.dispatched_end
     stores = [replica.store for node in sim.nodes for replica in node.replicas()]
     while any(store.log.first_position < end for store in stores):
@@ -101,7 +101,7 @@ async def test_consumers_get_the_newest_messages_at_their_offsets(sim: Simulatio
         async with mq.pop("T", group="popping", start=Start.FIRST) as popping:
             assert [(await anext(popping)).offset for _ in range(4)] == [1, 3, 4, 5]
         kept = (await reader.read(QUEUE, 3)).messages[0]
-        by_position = await mq.admin.message(kept.offset_id)  # as a consumer names it that sends it back
+        by_position = await mq.admin.message(kept.offset_id)  # as a consumer's send-back refers to it
         assert by_position is not None
         assert by_position.body == b"v3"
 

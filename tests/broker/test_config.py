@@ -18,7 +18,7 @@ from broker.factories import store_config
 from tests.broker.support import open_local
 from trimq.typed_text import read_properties, read_toml
 
-# Same keys and values as the sample files that RocketMQ ships, written down here as facts.
+# The same keys and values as in the sample files that RocketMQ ships.
 SAMPLES = {
     "2m-noslave": (
         "brokerClusterName=DefaultCluster\nbrokerName=broker-a\nbrokerId=0\ndeleteWhen=04\nfileReservedTime=48\n"

@@ -1,4 +1,4 @@
-"""Consumer lag on the metrics page: in messages and in time, of every group that has offsets."""
+"""The metrics page reports lag, in messages and in time, for every consumer group that has offsets."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ AGE = "rocketmq_consumer_lag_latency_milliseconds"
 
 
 async def shown(replica: Replica, name: str, by: str = "consumer_group") -> dict[str, float]:
-    """Consumer group, or queue → value, of topic T."""
+    """Return a metric's values for topic T, by consumer group or by queue."""
     _, _, page = await make_pages(replica.parts)["/metrics/queues" if by == "queue_id" else "/metrics"]({"topic": "T"})
     samples = [each for family in text_string_to_metric_families(page.decode()) for each in family.samples]
     return {each.labels[by]: each.value for each in samples if each.name == name and each.labels["topic"] == "T"}

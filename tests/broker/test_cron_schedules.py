@@ -1,4 +1,4 @@
-"""Repeating messages: their times, and each occurrence once whatever happens to the brokers."""
+"""Cron schedules: their due times, and exactly one message per occurrence despite broker failures."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ CALM = partial(SimSettings, beat_ms=250, election_ms=1000, broker={"admin_allow"
 
 
 async def gaps(mq: Client) -> list[float]:
-    """Seconds from each occurrence in the topic to the next."""
+    """Return the seconds between consecutive occurrences in the topic."""
     async with mq.pull() as reader:
         found = [each async for each in reader.iterate("ticks")]
     times = [datetime.fromisoformat(each.properties["SCHEDULED_FOR"]) for each in found]
@@ -37,7 +37,7 @@ async def gaps(mq: Client) -> list[float]:
     ("cron", "after", "due"),
     [
         ("30 2 * * *", "2027-03-27T02:30+01:00", "2027-03-28T03:00+02:00"),  # there is no 2:30 that day
-        ("30 2 * * *", "2027-10-31T02:30+02:00", "2027-11-01T02:30+01:00"),  # there are two
+        ("30 2 * * *", "2027-10-31T02:30+02:00", "2027-11-01T02:30+01:00"),  # 2:30 occurs twice
         ("30 2 * * *", "2027-10-31T02:10+01:00", "2027-11-01T02:30+01:00"),
         ("30 * * * *", "2027-10-31T02:30+02:00", "2027-10-31T02:30+01:00"),
         ("0 30 2 * * *", "2027-03-27T02:30+01:00", "2027-03-28T03:00+02:00"),

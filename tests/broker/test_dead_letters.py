@@ -1,4 +1,4 @@
-"""Messages that a consumer sends to its retry topic itself: one more attempt, or a dead letter."""
+"""A message that a consumer sends directly to its retry topic gets another attempt or becomes a dead letter."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ async def lock(user: User, group: str) -> None:
 
 
 async def retry(user: User, *, attempts: int, most: int) -> None:
-    """As Java's ordered listener: a delay that is meant for a retry, and the attempts so far."""
+    """Send a retry as Java's ordered listener does, with a retry delay and the attempts so far."""
     props = {"DELAY": str(3 + attempts), "UNIQ_KEY": f"U{attempts}"}
     response = await user.send(
         "%RETRY%g", b"x", props=props, reconsume_times=attempts, max_reconsume_times=most, producer_group="CLIENT_INNER"

@@ -1,4 +1,4 @@
-"""The delivery state table as RocketMQ's remoting clients meet it: the broker counts, waits and gives up."""
+"""The delivery state table for RocketMQ's remoting clients: attempt counts, backoff and dead-lettering."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def policy_of(user):
 
 
 async def send_back(user, message):
-    """As RocketMQ's push consumer does by default."""
+    """Send a message back as RocketMQ's push consumer does by default."""
     header = SendBackHeader(offset=message.position, group="g", delay_level=0, max_reconsume_times=16)
     assert (await user.request(RequestCode.CONSUMER_SEND_MSG_BACK, header.to_ext())).code == 0
 

@@ -1,7 +1,7 @@
-"""A consumer that leaves around a change of leaders is gone at once: nobody waits for it as for one that may be silent.
+"""A consumer that unregisters around a leader change is removed at once, without waiting for a timeout.
 
-Each test has a member `c2` that is known by the log and says goodbye where the leader that comes next does not hear it,
-or where the one that heard it cannot log it any more.
+In each test the member `c2` is recorded in the log. It unregisters at a replica that is not the next leader, or at a
+leader that can no longer log the change.
 """
 
 from __future__ import annotations
@@ -56,14 +56,14 @@ def logged(node: Node) -> tuple[str, ...]:
 
 
 async def test_a_goodbye_just_before_leadership_is_handed_over(autojump_clock: MockClock) -> None:
-    """The next leader has no connection to the member, and sets are logged once a second: now it is logged before."""
+    """The next leader has no connection to the member, so the pending member set is logged before the transfer."""
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         target = cluster.followers()[0]
         async with member(cluster, "c1", leader, target), member(cluster, "c2", leader) as users:
             await trio.sleep(3)
             assert logged(target) == ("c1", "c2")
-            async with member(cluster, "c3", leader, target):  # a change of a moment ago: the next waits for its second
+            async with member(cluster, "c3", leader, target):  # changes are logged once a second, so the next must wait
                 await trio.sleep(0.1)
                 await leave(users[0], "c2")
                 assert logged(leader) == ("c1", "c2", "c3")

@@ -1,4 +1,4 @@
-"""What silently loses messages is found: different subscriptions within a group, one client id twice."""
+"""Detection of mistakes that silently lose messages: conflicting subscriptions in a group, and duplicate client ids."""
 
 from __future__ import annotations
 

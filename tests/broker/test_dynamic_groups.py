@@ -1,4 +1,4 @@
-"""A broker that ran alone becomes a group of three, by the commands of any group."""
+"""A single broker grows into a replica group of three with the ordinary membership commands."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ GROUP = "broker-a"
 
 
 class Growing(Cluster):
-    """Node 0 runs alone; the others' files name it as a peer."""
+    """Node 0 runs alone, and the other nodes' configurations list it as a peer."""
 
     grows = False
-    """Whether node 0's file names the others, too."""
+    """Whether node 0's configuration also lists the others."""
 
     def config(self, number: int, group: int) -> BrokerConfig:
         allowed = {"admin_allow": ("10.0.9.0/24",)}
@@ -32,7 +32,7 @@ class Growing(Cluster):
 
 
 async def change(first: Node, action: str, node: Node) -> tuple[int, str]:
-    """As `trimq admin group` asks for it, again while only time is missing."""
+    """Request a change as `trimq admin group` does, retrying transient refusals."""
     status = node.replica().replicator.status()
     header = ChangeMembersHeader(
         group=GROUP,

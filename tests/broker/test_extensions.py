@@ -1,4 +1,4 @@
-"""Extensions, found by their entry points, on every way in and out."""
+"""Extensions are discovered by entry point and called on every send and delivery path."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from trimq.wire.signature import Credentials
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "extension"
 RULES: dict[tuple[str, object], object] = {}
-"""(Method, body or user) → what is raised or returned."""
+"""The exception to raise or value to return, by (method, body or user)."""
 NO = Refuse("not this")
 
 

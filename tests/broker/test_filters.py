@@ -1,4 +1,4 @@
-"""Filters at a broker: what a subscription lets through, what it costs on the wire, what is refused and how."""
+"""Broker-side filters: the messages they select, the bytes they save, and the errors for invalid ones."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def check(user: User, expression: str, kind: str = "SQL92") -> Command:
 
 
 async def read(user: User, expression: str, *, kind: str = "SQL92", end: int) -> tuple[list[bytes], int]:
-    """All bodies that a filter lets through, and the bytes of all answers."""
+    """Return the bodies that a filter selects, and the total size of the responses."""
     found: list[bytes] = []
     at = size = 0
     while at < end:
@@ -105,7 +105,7 @@ async def test_conditions_are_evaluated_on_messages_that_are_on_disk_only(autoju
         for number in range(300):
             await user.send("T" if number % 3 else "other", b"%d" % number, props={"n": str(number)})
         wanted, _ = await read(user, "n > 250", end=200)
-        replica.store.log._recent.clear()  # as after a restart, or when the tail is far away
+        replica.store.log._recent.clear()  # as after a restart, or far behind the log's end
         again, _ = await read(user, "n > 250", end=200)
         assert wanted == again == [b"%d" % number for number in range(251, 300) if number % 3]
 

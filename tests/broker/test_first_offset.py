@@ -1,4 +1,4 @@
-"""Where a consumer group begins: the same before and after a restart, whatever the brokers keep in memory."""
+"""A consumer group's start offset is the same before and after a restart, whatever the brokers have in memory."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from trimq.wire.headers.offset import QueryOffsetHeader
 pytestmark = pytest.mark.trio
 
 LAST = 1
-"""A pop's `initMode`: RocketMQ's clients and ours say so by default."""
+"""The default `initMode` of a pop, in RocketMQ's clients and trimq's."""
 
 
 async def reported(user: User, topic: str, queue: int = 0, *, group: str = "g", default: bool = True) -> int | None:
-    """The answer to the question for an offset; `default`: as clients of RocketMQ ask."""
+    """Query the group's offset, or None if it has none. With `default`, query as RocketMQ's clients do."""
     header = QueryOffsetHeader(consumer_group=group, topic=topic, queue_id=queue, set_zero_if_not_found=default)
     response = await user.request(RequestCode.QUERY_CONSUMER_OFFSET, header.to_ext())
     assert response.code in (0, 22), response
@@ -27,7 +27,7 @@ async def reported(user: User, topic: str, queue: int = 0, *, group: str = "g", 
 
 
 async def popped(consumer: PopUser) -> list[int]:
-    """Everything that pops with default settings give; one that reads from the disk gives one queue at a time."""
+    """Pop everything with default settings. A pop that reads from disk returns only one queue at a time."""
     found: list[int] = []
     while some := await consumer.pop(init_mode=LAST, hold_ms=2_000):
         found += [int(each.body) for each in some]

@@ -1,4 +1,4 @@
-"""Settings that operators change while the group runs: each word has its effect, also for automatic creation."""
+"""Settings that operators change at run time take effect, including on automatic creation."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from trimq.wire.headers.admin import CreateTopicHeader
 
 pytestmark = pytest.mark.trio
 HERE: dict[str, Any] = {"admin_allow": ("10.0.9.0/24",)}
-"""Any: keywords of a configuration."""
+"""Configuration overrides that give the test's clients admin access."""
 
 
 async def change(user: User, text: str) -> Command:
@@ -29,7 +29,7 @@ async def shown(user: User, key: str) -> str:
 
 
 async def topic(user: User, name: str) -> Any:
-    """Any: a JSON document."""
+    """Return the topic's configuration as parsed JSON."""
     response = await user.request(Code.GET_TOPIC_CONFIG, {"topic": name})
     return json.loads(bytes(response.body)) if response.code == ResponseCode.SUCCESS else None
 

@@ -1,4 +1,4 @@
-"""Cuts, where a consumer group stood, and replays from both."""
+"""Savepoints, past offsets of a consumer group, and replay from either."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from trimq.wire.command import Command
 
 
 async def moment() -> datetime:
-    """A time at which nothing happens."""
+    """Return a timestamp that is clear of all other events."""
     await trio.sleep(0.1)
     now = from_ms(SimClock().wall_ms())
     await trio.sleep(0.1)

@@ -1,4 +1,4 @@
-"""Background tasks neither walk what has not changed nor hold up the event loop."""
+"""Background tasks neither scan unchanged state nor block the event loop."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A replica that finds no master asks the name servers less and less often."""
+"""A replica that finds no master backs off its name server queries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a broker refuses for its size or number: just below each limit, at it, and just above."""
+"""The broker's size and count limits, tested just below, at and just above each limit."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ async def test_pulls_of_a_client_that_does_not_read_rest_until_it_does(
         await trio.sleep(20)
         assert len(looks) < 120
         before = len(looks)
-        for again in invoke:  # it costs no work any more, whatever it asks
+        for again in invoke:  # further requests cause no work
             await stream.send_all(again)
             await trio.sleep(0.1)
         assert len(looks) == before
@@ -138,7 +138,7 @@ async def test_filters(autojump_clock: MockClock) -> None:
 
 @pytest.mark.trio
 async def test_messages_that_a_filter_looks_at(autojump_clock: MockClock) -> None:
-    """One more than the limit, the last of them wanted: found from offset 2 and 1 on, from 0 only at the next pull."""
+    """Only the message after the scan limit matches. Pulls from offsets 2 and 1 find it; from 0 it takes two pulls."""
     async with open_local() as (_, user, _):
         for number in range(SCAN_UNITS + 1):
             await user.send("T", b"", props={"TAGS": "wanted" if number == SCAN_UNITS else "other"})
@@ -233,7 +233,7 @@ def test_compressed_bodies(method: str) -> None:
 
 @pytest.mark.trio
 async def test_connections_that_have_not_logged_in(autojump_clock: MockClock) -> None:
-    """With accounts a request alone is no login."""
+    """With accounts, merely sending a request does not count as logging in."""
     world, root = World(), Credentials("root", "s3cret-of-root")
     env = replace(world.env(), connections_max=4)
     async with open_broker([local_config(first_account=root, authentication=True, authorization=True)], env) as broker:

@@ -1,4 +1,4 @@
-"""The ports beside a broker's main port."""
+"""The ports that a broker opens in addition to its main port."""
 
 from __future__ import annotations
 

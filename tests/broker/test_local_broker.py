@@ -1,4 +1,4 @@
-"""A whole broker with one local replica, driven by frames."""
+"""A whole broker with one local replica, driven by raw requests."""
 
 from __future__ import annotations
 

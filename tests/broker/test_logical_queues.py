@@ -1,4 +1,4 @@
-"""Logical queues as users and operators meet them, in a simulated cluster of three groups."""
+"""Logical queues for clients and operators, in a simulated cluster of three replica groups."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ class Site:
             ]
 
     async def read(self) -> list[tuple[int, int]]:
-        """Offset and number of each message."""
+        """Return the offset and number of each message."""
         async with self.sim.client() as mq, mq.pull() as reader:
             if self.account is not None:
                 mq.instance.remoting.log_in(self.account)
@@ -106,7 +106,7 @@ def foreign(number: int) -> Command:
         queue_id=0,
         sys_flag=0,
         born_timestamp=1,
-        properties=f"UNIQ_KEY\x01ID{number}",  # without a separator at the end, as from Java 4.9
+        properties=f"UNIQ_KEY\x01ID{number}",  # no trailing separator, as Java 4.9 sends
     )
     return Command(code=RequestCode.SEND_MESSAGE_V2, ext=header.to_short_ext(), body=b"%d" % number)
 
@@ -157,7 +157,7 @@ async def test_time_spans_cover_what_a_former_owner_stores(site: Site) -> None:
 async def test_offsets_and_locks_move_with_the_queue_and_survive_a_restart(site: Site) -> None:
     await site.send(range(5))
     await site.api.commit("G", Q, 3)
-    await trio.sleep(61)  # longer than the lease that a leader gives to the locks that it finds
+    await trio.sleep(61)  # longer than the lease that a new leader gives to existing locks
     assert await site.api.lock("G", A, [Q]) == {Q}
     await site.place(B, C)
     async with site.sim.client() as other:
@@ -218,7 +218,7 @@ async def test_a_send_that_is_repeated_after_a_move_is_stored_once(site: Site) -
 
 @simulated
 async def test_a_client_that_knows_no_logical_queues_sees_plain_ones_at_any_group(site: Site) -> None:
-    await site.send([0])  # so the new home asks A, which has passed the send on, whether it is a repeat
+    await site.send([0])  # so the new owner asks A, which forwarded the send, whether it is a duplicate
     await site.place(B, C)
     response = await site.session.request_namesrv(RequestCode.GET_ROUTEINFO_BY_TOPIC, {"topic": "T"})
     queues = TopicRouteData.from_json(response.body).queueDatas
@@ -249,7 +249,7 @@ def test_an_answer_that_may_have_died_on_its_way_excuses_one_resend(dies: str) -
         assert leader is not None
         assert site.sim.leader(A) is not site.sim.leader(B)
         assert await send() == "0"
-        await site.send([1])  # the followers hear that the first is committed
+        await site.send([1])  # the followers learn that the first is committed
         await leader.kill()
         await trio.sleep(12)
         assert [await send(), await send()] == ["0", "2"]
@@ -492,7 +492,7 @@ async def test_what_logical_queues_cannot_do_is_refused(site: Site) -> None:
 
 @simulated
 async def test_a_group_without_a_queue_does_not_create_the_topic_as_a_plain_one(site: Site) -> None:
-    """A producer that found no route goes by that of the template."""
+    """A producer that finds no route uses the template topic's route."""
     header = SendHeader(producer_group="p", topic="T", queue_id=0, sys_flag=0, flag=0, born_timestamp=1, broker_name=C)
     await site.request(C, RequestCode.SEND_MESSAGE, header.to_ext(), b"7")
     assert await site.read() == [(0, 7)]

@@ -94,7 +94,7 @@ async def test_an_atomic_send_with_an_unknown_outcome_is_stored_once_after_a_mov
 
 @pytest.fixture
 def database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The relay uses it without a thread, which the simulated clock would not wait for."""
+    """A database that the relay uses without a thread, because the simulated clock would not wait for one."""
 
     async def run_inline(work: Callable[[], Any]) -> Any:
         await trio.lowlevel.checkpoint()

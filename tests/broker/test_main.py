@@ -59,7 +59,7 @@ def test_clients_are_told_the_address_that_it_listens_on(tmp_path: Path) -> None
 
 
 def stopped(arguments: list[str]) -> str:
-    """The sentence with which the process refuses to start, its exit status being 1."""
+    """Check that the process refuses to start with exit status 1, and return its error message."""
     with pytest.raises(SystemExit) as caught:
         main(arguments)
     assert isinstance(caught.value.code, str), "a text means status 1"

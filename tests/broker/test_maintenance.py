@@ -1,7 +1,7 @@
-"""Planned work on a group of real brokers under load of the real client: rolling restarts, replaced disks.
+"""Rolling restarts and disk replacement in a replica group of real brokers, under load from the real client.
 
-The network is in memory and time is virtual: what is shown here is that no send fails and nothing is lost; how long a
-pause is on a real machine `tests/drills/test_maintenance.py` prints.
+The network is in memory and time is virtual, so these tests show only that no send fails and nothing is lost.
+`tests/drills/test_maintenance.py` measures the pauses on a real machine.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ EVERY_S = 0.005
 
 @dataclass
 class Load:
-    """One message each 5 ms, whether or not the ones before are acknowledged."""
+    """Sends a message every 5 ms, without waiting for acknowledgements."""
 
     producer: Producer
     acked: list[bytes] = field(default_factory=list)
@@ -90,7 +90,7 @@ async def site() -> AsyncIterator[tuple[Cluster, Load]]:
 
 
 async def everything_is_there(cluster: Cluster, load: Load) -> None:
-    """Read from every replica: each acknowledged message once."""
+    """Check that every replica holds each acknowledged message exactly once."""
     assert not load.failed
     assert len(load.acked) > 100
     await until(lambda: len({node.replica().store.dispatched for node in cluster.nodes}) == 1)
@@ -107,7 +107,7 @@ async def everything_is_there(cluster: Cluster, load: Load) -> None:
 
 
 async def change(cluster: Cluster, action: str, node: str, **fields: object) -> None:
-    """As `trimq admin group ...`: to any replica, again while only time is missing."""
+    """Request a change at any replica as `trimq admin group` does, retrying transient refusals."""
     header = ChangeMembersHeader(group=GROUP, action=action, node=node, **fields)  # type: ignore[arg-type]
     with trio.fail_after(20):
         while True:

@@ -1,4 +1,4 @@
-"""What the broker notes in a message for itself: applications do not get it, and cannot send it on."""
+"""The broker's internal message properties are hidden from applications, which cannot set them either."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A master and its slaves as whole brokers with a name server: what producers, consumers and operators see."""
+"""Master-slave replication with whole brokers and a name server, as producers, consumers and operators see it."""
 
 from __future__ import annotations
 
@@ -293,7 +293,7 @@ async def test_a_consumer_far_behind_is_sent_to_a_slave_and_back(autojump_clock:
 
 
 class Moving(Cluster):
-    """One node, whose file says something else later."""
+    """A single node whose configuration changes later."""
 
     wanted = Strategy.LOCAL
 

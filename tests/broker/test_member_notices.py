@@ -1,4 +1,4 @@
-"""Members of a consumer group hear of changes: the first at once, those of the next moments together."""
+"""Membership change notifications: the first is sent at once, and those soon after it are coalesced."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Features ask a `Topic` or a `Queue` what to do; they do not test its kind or take a retry topic's name apart."""
+"""Features delegate to `Topic` and `Queue`. They do not test a topic's kind or parse a retry topic's name."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ def offences(source: str) -> list[str]:
     for node in ast.walk(ast.parse(source)):
         match node:
             case ast.Attribute(value=owner, attr=name) if name in KIND_ATTRIBUTES:
-                # The store and the state name their compacted blocks so, by queue key; they know no topics.
+                # The store and the state use this name for their compacted blocks, by queue key. They do not deal with
+                # topics.
                 if name != "compacted" or not ast.unparse(owner).endswith(("queues", "_state", "self")):
                     found.append(ast.unparse(node))
             case ast.Name(id=name) if name in KIND_CLASSES:

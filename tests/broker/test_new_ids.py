@@ -1,4 +1,4 @@
-"""A client that declares that it gives every send a new id: a known id is always a retry."""
+"""If a client declares that every send has a new id, a known id is always treated as a retry."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.trio
 
 @pytest.mark.parametrize("new_id", [True, False])
 async def test_the_header_decides_and_not_a_property_that_grpc_clients_set(new_id: bool, autojump_clock) -> None:
-    props = {"UNIQ_KEY": "ID", "__BORNHOST": "laptop"}  # as when a gRPC producer's message is sent on
+    props = {"UNIQ_KEY": "ID", "__BORNHOST": "laptop"}  # as when a gRPC producer's message is re-sent
     async with open_local() as (_, user, _world):
         sent = [await user.send("T", b"x", props=props, producer_group="T", new_id=new_id) for _ in range(2)]
     assert [each.ext["queueOffset"] for each in sent] == ["0", "0" if new_id else "1"]

@@ -1,4 +1,4 @@
-"""An offset id finds its message whoever leads: the address in it is that of one replica, the log is everybody's."""
+"""An offset id finds its message under any leader: it names one replica's address, but all share the log position."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Habits of clients that have been in use for ten years, as the bytes that they really send.
+"""Compatibility with old clients, using the exact bytes that they send.
 
-Frames are written out as old clients write them, not built by our encoder: what is tested is that we read theirs.
+The frames are written out literally instead of built by trimq's encoder, because the tests are about parsing theirs.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.trio
 
 
 def frame(header: str, body: bytes = b"") -> bytes:
-    """A frame around a header as it stands: JSON text of whatever dialect."""
+    """Return a frame with this exact header text, in any JSON dialect."""
     raw = header.encode()
     return struct.pack(">II", 4 + len(raw) + len(body), len(raw)) + raw + body
 
@@ -40,7 +40,7 @@ class Raw:
     async def request(self, data: bytes) -> Command:
         await self._stream.send_all(data)
         while not (response := await self.next()).is_response:
-            pass  # a notice (code 40): it has nothing to do with what was asked
+            pass  # a notification (code 40), unrelated to the request
         return response
 
     async def next(self) -> Command:
@@ -77,7 +77,7 @@ SEND_CPP = (
     '"i":"KEYS\\u0001k2\\u0002WAIT\\u0001true\\u0002","j":0,"k":"0","l":16,"m":"0"},"flag":0,"language":"CPP",'
     '"opaque":%d,"version":333}\n'
 )
-# ali-ons': short names, real booleans, no `l` and no `m`.
+# The ali-ons client's: short names, real booleans, no `l` and no `m`.
 SEND_NODE = (
     '{"code":310,"language":"JAVA","opaque":%d,"flag":0,"version":121,"extFields":{"a":"p","b":"Old","c":"TBW102",'
     '"d":4,"e":3,"f":0,"g":1520000000000,"h":0,"i":"TAGS\\u0001A\\u0002","j":0,"k":false},"remark":null,'
@@ -100,7 +100,7 @@ async def test_sends_in_long_and_short_names_of_any_type_are_stored_alike(autoju
 
 
 async def test_a_heartbeat_of_4x_joins_its_group_and_gets_its_messages(autojump_clock: MockClock) -> None:
-    """Enums by ordinal, hashes that lie, no expression type, keys without quotes, a line feed at the end."""
+    """Enums by ordinal, wrong hashes, no expression type, unquoted keys and a trailing newline."""
     async with open_local() as (replica, user, world), raw(world, replica.address) as old:
         heartbeat = (
             '{clientID:"10.0.9.7@4711","consumerDataSet":[{"consumeFromWhere":0,"consumeType":1,"groupName":"old",'
@@ -115,7 +115,7 @@ async def test_a_heartbeat_of_4x_joins_its_group_and_gets_its_messages(autojump_
         assert json.loads(response.body) == {"consumerIdList": ["10.0.9.7@4711"]}
         for tag in ("A", "B", "C"):
             await user.send("Old", tag.encode(), props={"TAGS": tag})
-        # No subscription in the pull (sysFlag 0x2 only): the broker goes by the heartbeat, not by its hashes.
+        # The pull has no subscription (sysFlag 0x2 only), so the broker uses the heartbeat's, ignoring its hashes.
         pull = (
             '{"code":11,"flag":0,"language":"CPP","opaque":3,"version":63,"extFields":{"consumerGroup":"old","topic":'
             '"Old","queueId":0,"queueOffset":0,"maxMsgNums":32,"sysFlag":2,"commitOffset":0,"suspendTimeoutMillis":'
@@ -161,7 +161,7 @@ async def test_unit_mode_marks_the_topics_that_it_creates_and_name_servers_list_
 
 
 async def test_a_client_with_a_route_of_yesterday_goes_on_sending_and_reading(autojump_clock: MockClock) -> None:
-    """Routes are polled every 30 s: until then an old client knows one address, whoever leads by now."""
+    """Routes are polled every 30 s. Until then an old client keeps using one address, even if the leader changed."""
     world = World()
     async with open_cluster(world=world) as cluster:
         leader = await cluster.ready()
@@ -173,7 +173,7 @@ async def test_a_client_with_a_route_of_yesterday_goes_on_sending_and_reading(au
         await leader.start()
         assert successor is not leader
         async with raw(world, address) as old:
-            # The first one may come while the returned replica has not heard of the new leader: it is parked.
+            # The first request may arrive before the restarted replica has learned of the new leader, and is then held.
             for opaque in range(2, 6):
                 response = await old.request(frame(SEND_42 % ("false", opaque), b"%d" % opaque))
                 assert (response.code, response.opaque) == (0, opaque)
@@ -184,7 +184,7 @@ async def test_a_client_with_a_route_of_yesterday_goes_on_sending_and_reading(au
 
 
 async def test_the_vip_port_takes_all_that_a_client_sends_there(autojump_clock: MockClock) -> None:
-    """Java's `vipChannelEnabled`: sends, offsets and admin calls go to the port two below, the rest to the main one."""
+    """With Java's `vipChannelEnabled`, sends, offsets and admin calls go to the main port minus 2."""
     async with (
         open_local(vip_channel=True) as (replica, _, world),
         raw(world, replica.address.replace("10911", "10909")) as vip,

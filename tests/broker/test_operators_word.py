@@ -1,4 +1,4 @@
-"""What RocketMQ's tools say about the offsets of a consumer group is carried out, as those tools say it."""
+"""Offset changes by RocketMQ's admin tools take effect, in the form in which those tools send them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.trio
 
 @asynccontextmanager
 async def two_users() -> AsyncIterator[tuple[Replica, User, PopUser]]:
-    """An operator's tool, and a consumer of ten messages of one queue."""
+    """Yield a replica, an admin client, and a pop consumer of a queue with ten messages."""
     async with open_local() as (replica, tool, world), open_user(world, replica.address) as member:
         await create(tool, "T", 1)
         consumer = PopUser(member, "g", "T")
@@ -33,7 +33,7 @@ async def two_users() -> AsyncIterator[tuple[Replica, User, PopUser]]:
 
 
 async def reset_queue(tool: User, offset: int) -> None:
-    """As `DefaultMQAdminExt.resetOffsetByQueueId`: an update, then a reset that does not say "force"."""
+    """Send an update and then a reset without "force", as `DefaultMQAdminExt.resetOffsetByQueueId` does."""
     await commit(tool, offset)
     header = ResetOffsetHeader(topic="T", group="g", queue_id=0, offset=offset, timestamp=0, is_force=False)
     response = await tool.request(RequestCode.INVOKE_BROKER_TO_RESET_OFFSET, header.to_ext())

@@ -1,7 +1,7 @@
-"""Strict order in a replicated group, on a clock that jumps: producers and consumers of the library itself.
+"""Strict ordering in a replicated group, with the client library's producers and consumers, in virtual time.
 
-1 producer, 64 keys, 8 queues, ordered consumers joining and leaving, leaders killed. Consumer lists and lock owners are
-compared before and after each kill. (The same on real processes: `tests/drills/test_order.py`.)
+One producer writes 64 keys to 8 queues while ordered consumers join and leave and leaders are killed. Consumer lists
+and lock owners are compared before and after each kill. `tests/drills/test_order.py` does the same on real processes.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ def connect(world: World, name: str) -> AbstractAsyncContextManager[Client]:
 
 
 def owners(replica: Replica) -> dict[int, str]:
-    """Queue → who holds its lock, by the log."""
+    """Return the owner of each queue's lock, according to the log."""
     info = replica.state.topics.get(TOPIC.encode())
     assert info is not None
     found = replica.state.locks.all()
@@ -125,7 +125,7 @@ class Drill:
                 await trio.sleep(1 / RATE)
 
     def _settled(self) -> bool:
-        """Every member reads its share, and is the owner of the locks by the log."""
+        """Return whether every member reads its share of the queues and owns their locks in the log."""
         leader = self.cluster.leader()
         if leader is None:
             return False

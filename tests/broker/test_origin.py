@@ -1,4 +1,4 @@
-"""A producer cannot make its message pass for one of another topic."""
+"""A producer cannot make its message appear to come from another topic."""
 
 import pytest
 import trio

@@ -1,4 +1,4 @@
-"""A new leader knows what other members were told while nobody led, before it answers its first offset query."""
+"""A new leader collects the offsets that other replicas accepted while leaderless, before its first offset query."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ QUEUE = key_of(1, 0)
 
 
 class Member:
-    """One replica: its intake, its side of the links, its collector."""
+    """One replica, with its admission, its ends of the links and its collector."""
 
     def __init__(self, name: str) -> None:
         self.node_id = name
@@ -68,7 +68,7 @@ class Member:
         return self.replica.state.offsets.get(1, QUEUE)
 
     async def work(self) -> None:
-        """The replicator's loop: whatever the intake has becomes an entry, committed and applied."""
+        """Act as the replicator: turn each admitted batch into an entry, then commit and apply it."""
         while True:
             await wait_all_tasks_blocked()
             if self.admission.leader_term.in_flight.has_work():

@@ -1,4 +1,4 @@
-"""A message that a background task cannot process becomes a dead letter, and the task goes on."""
+"""A message that a background task cannot process becomes a dead letter, and the task continues."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ FIX = "35=D\x0149=X"
 
 
 def failing_for(original, body):
-    """`original`, with a bug that only the record with this body triggers."""
+    """Wrap `original` so that it fails only for the record with this body."""
 
     def patched(*arguments, **keywords):
         if any(getattr(each, "body", None) == body for each in arguments):

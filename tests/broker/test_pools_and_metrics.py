@@ -1,4 +1,4 @@
-"""Lanes are bounded; rates come from samples."""
+"""Worker pools are bounded, and rates are computed from samples."""
 
 from __future__ import annotations
 

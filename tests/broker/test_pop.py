@@ -1,4 +1,4 @@
-"""Pop against a local broker: what comes, what stays invisible, what comes back, what is refused."""
+"""Pop against a local broker: delivery, invisibility, redelivery and errors."""
 
 from __future__ import annotations
 
@@ -196,7 +196,7 @@ async def test_a_group_that_begins_at_the_end_misses_nothing_from_then_on(autoju
         await send(consumer, 3, queues=1)
         young = PopUser(consumer.user, "young", "T")
         assert [each.body for each in await young.pop(init_mode=1)] == [b"0", b"1", b"2"], "a young queue, from 0"
-        replica.store.queues.first_offset = lambda key: 1  # type: ignore[method-assign]  # as if retention had been here
+        replica.store.queues.first_offset = lambda key: 1  # type: ignore[method-assign]  # as if retention had run
         late = PopUser(consumer.user, "late", "T")
         assert await late.pop(init_mode=1) == []
         await send(consumer, 1, first=3, queues=1)
@@ -268,7 +268,7 @@ async def test_an_ordered_queue_gives_nothing_more_until_its_batch_is_done(autoj
 async def test_a_wall_clock_that_is_set_back_keeps_nothing_invisible(
     order: bool, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Seed 6003 of the simulator: a leader's clock had been fast; log time stood still, and what was out stayed out."""
+    """After a leader with a fast clock, log time stands still. Leases must expire anyway."""
     async with popping(1) as (_, consumer):
         await send(consumer, 2, queues=1)
         right = LoopClock.wall_ms
@@ -281,7 +281,7 @@ async def test_a_wall_clock_that_is_set_back_keeps_nothing_invisible(
         assert back
         assert trio.current_time() < 12
         if not order:
-            # Seed 81027: by the log's time it could not have come back yet, so that was taken for a second one.
+            # By log time the lease cannot have expired yet, but this must not pass as a repeated acknowledgement.
             assert await consumer.ack(taken[0]) == 208, "it came back"
             assert await consumer.ack(back[0]) == 0
 

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.trio
 
 @asynccontextmanager
 async def popping(count: int):
-    """A consumer with `count` messages of two queues in flight, and a function that acknowledges in one write."""
+    """Yield a consumer with `count` messages of two queues in flight, and a function that acks in one write."""
     async with open_local() as (replica, user, world):
         await create(user, "T", 2)
         consumer = PopUser(user, "g", "T")

@@ -1,4 +1,4 @@
-"""Pop in a replicated group: what was taken, acknowledged and prolonged is the same under the next leader."""
+"""Pop in a replicated group: leases, acknowledgements and lease extensions survive a leader change."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.trio
 
 
 async def settled(cluster: Cluster) -> None:
-    """All replicas have applied the same."""
+    """Wait until all replicas have applied the same entries."""
     await until(lambda: len({node.replica().store.dispatched for node in cluster.nodes if node.broker}) == 1)
 
 
@@ -117,7 +117,7 @@ async def test_ordered_batches_survive_a_failover(autojump_clock: MockClock) -> 
     "seed", [0, *(pytest.param(seed, marks=[pytest.mark.slow, pytest.mark.computes]) for seed in range(1, 6))]
 )
 async def test_kills_lose_nothing_and_bring_nothing_back(autojump_clock: MockClock, seed: int) -> None:
-    """Consumers die with messages in hand, leaders are killed: each message gets done, and once told stays so."""
+    """Consumers and leaders are killed. Every message is processed, and none returns after a confirmed ack."""
     rng = random.Random(f"pop/{seed}")
     async with open_cluster() as cluster:
         leader = await cluster.ready()
@@ -146,7 +146,7 @@ async def test_kills_lose_nothing_and_bring_nothing_back(autojump_clock: MockClo
                     assert each.body not in reported, "what was told to be done came back"
                     processed[each.body] = processed.get(each.body, 0) + 1
                     if rng.random() < 0.15:
-                        return  # dies with what it has in hand
+                        return  # crash with messages in flight
                     if await consumer.ack(each) == 0:
                         reported.add(each.body)
 

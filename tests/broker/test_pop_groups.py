@@ -1,4 +1,4 @@
-"""Pop consumers of the library against several replica groups: each has a poller of its own, none is forgotten."""
+"""The library's pop consumers poll each of several replica groups separately, and skip none."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Topics of the type PRIORITY: which queue a message gets, and what a pop takes first."""
+"""PRIORITY topics: the queue that a message goes to, and the order in which pops deliver."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from trimq.wire.codes import RequestCode as Code
 
 
 async def fill(user: User, *priorities: object) -> list[int]:
-    """Send to queue 0 of four, as a client that knows nothing of the topic's type; the queues that they got."""
+    """Send to queue 0 of four, as a client unaware of the topic's type does. Return the queues actually used."""
     topic = {"topic": "t", "readQueueNums": "4", "writeQueueNums": "4", "perm": "6"}
     assert (
         await user.request(Code.UPDATE_AND_CREATE_TOPIC, {**topic, "attributes": "+message.type=PRIORITY"})

@@ -1,4 +1,4 @@
-"""The produce pipeline: every entrance applies every step."""
+"""Every kind of send passes through every step of the produce pipeline."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Case:
     perm: int = 6
     disk_full: bool = False
     otherwise: dict[str, str] = field(default_factory=dict)
-    """Entrance → its own refusal, which comes before the pipeline's."""
+    """Errors that an entrance returns itself, before the pipeline runs, by entrance."""
 
 
 def header(case: Case, **more: object) -> SendHeader:
@@ -139,7 +139,7 @@ async def open_site(case: Case) -> AsyncIterator[Site]:
             topic="T", read_queue_nums=3, write_queue_nums=3, perm=case.perm, attributes=case.attributes
         )
         assert (await user.request(Code.UPDATE_AND_CREATE_TOPIC, topic.to_ext())).code == 0
-        await trio.sleep(0.1)  # the system topics
+        await trio.sleep(0.1)  # wait for the system topics
         replica.store.closed_to_producers = case.disk_full
         yield Site(replica, user, world)
 

@@ -1,4 +1,4 @@
-"""How far consumer groups are, as operators see it: what is left to consume, and what their members have in hand."""
+"""Consumer group progress as operators see it: the backlog, and the messages in flight."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def progress(user: User) -> OffsetWrapper:
 
 
 async def topics_behind(user: User) -> set[str]:
-    """The topics that count for the group's lag, which both questions for it agree on."""
+    """Return the topics that count towards the group's lag, and check that both stats requests agree."""
     one = ConsumeStats.from_json((await user.request(RequestCode.GET_CONSUME_STATS, {"consumerGroup": "g"})).body)
     (every,) = json.loads((await user.request(RequestCode.GET_BROKER_CONSUME_STATS)).body)["consumeStatsList"]
     found = {json.loads(queue)["topic"] for table in every["g"] for queue in table["offsetTable"]}
@@ -43,7 +43,7 @@ async def test_what_a_member_has_fetched_and_not_finished_is_in_flight(autojump_
             seen = await progress(user)
             assert (seen.brokerOffset, seen.consumerOffset, seen.pullOffset) == (10, 0, 6)
             await member.pull("T", 0, 6, commit=4)
-            await trio.sleep(1)  # commits are written together
+            await trio.sleep(1)  # commits are batched
             seen = await progress(user)
             assert (seen.brokerOffset, seen.consumerOffset, seen.pullOffset) == (10, 4, 10)
         seen = await progress(user)
@@ -75,7 +75,7 @@ async def test_topics_that_members_no_longer_read_do_not_count(autojump_clock: M
             await member.heartbeat("c1", "g", {"old": "*", "T": "*"})
             for topic in ("old", "T"):
                 await member.pull(topic, 0, 0)
-            await trio.sleep(1)  # where a member begins is committed
+            await trio.sleep(1)  # wait until the start offset is committed
             assert await topics_behind(user) == {"old", "T"}
             await member.heartbeat("c1", "g", {"T": "*"}, version=2)
             assert await topics_behind(user) == {"T"}

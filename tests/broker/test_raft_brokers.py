@@ -1,4 +1,4 @@
-"""Three brokers with replicas of one Raft group: forwarding, parking, failover, what clients see of them."""
+"""Three brokers with replicas of one Raft group: forwarding, held requests and failover, as clients see them."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def test_a_follower_never_corrects_an_offset(autojump_clock: MockClock) ->
 
 
 async def test_a_leader_who_may_be_deposed_corrects_no_offset(autojump_clock: MockClock) -> None:
-    """Found by the simulation (seed 50328): a leader that was frozen sent a consumer back to what it knew itself."""
+    """A leader that was paused must not rewind a consumer to its own stale end of the queue."""
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         async with open_user(cluster.world, leader.replica().address) as user:
@@ -117,7 +117,7 @@ async def test_replicas_tell_how_an_election_went(autojump_clock: MockClock) -> 
 
 
 async def test_a_message_that_is_looked_up_names_the_leader_of_now(autojump_clock: MockClock) -> None:
-    """mqadmin looks for the store host among the masters, and asks what it asks next there."""
+    """mqadmin looks up the store host among the masters and sends its next request there."""
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         stored_at = leader.replica().address
@@ -206,7 +206,7 @@ async def test_consumer_lists_stay_whole_through_a_failover(autojump_clock: Mock
                 return ConsumerIdList.from_json(response.body).consumerIdList
 
             assert await listed() == ["c1", "c2"]
-            # Half a minute later leadership moves to the replica that is preferred among the living: once more 35 s.
+            # After 30 s, leadership moves to the preferred live replica, which waits another 35 s.
             await trio.sleep(80)
             assert await listed() == ["c1"]
 
@@ -249,7 +249,7 @@ async def test_three_groups_share_three_nodes(autojump_clock: MockClock) -> None
 async def test_what_one_member_was_told_while_nobody_led_is_in_the_leaders_first_answer(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
-    # Nobody hands over on his own account: it is the new leader who asks, before it answers.
+    # Disable the replicas' own hand-over, so that the new leader must fetch the offsets before it responds.
     monkeypatch.setattr(Leaderless, "role_changed", lambda self, event: None)
     async with open_cluster() as cluster:
         leader = await cluster.ready()
@@ -273,7 +273,7 @@ async def test_what_one_member_was_told_while_nobody_led_is_in_the_leaders_first
         async with open_user(cluster.world, alone.replica().address) as user:
             for node in others:
                 await node.start()
-            while True:  # the question waits for a leader, so this is the first thing that the leader is asked
+            while True:  # the query is held until there is a leader, so it is the leader's first request
                 response = await user.request(RequestCode.QUERY_CONSUMER_OFFSET, dict(query))
                 if response.code == 0 and not response.ext.get("provisional"):
                     break

@@ -1,4 +1,4 @@
-"""What name servers and their clients see of brokers."""
+"""Broker registration, as name servers and their clients see it."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ async def test_the_template_is_routed_only_while_topics_are_created_from_it(auto
 
 @pytest.fixture
 def heard(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
-    """Code and body size of what brokers tell the name server."""
+    """The code and body size of each request from brokers to the name server."""
     requests: list[tuple[int, int]] = []
     process = Processor.process
 
@@ -271,7 +271,7 @@ async def test_only_the_leader_itself_registers_its_topics_one_by_one(autojump_c
 async def test_the_first_leader_is_never_listed_without_the_template_of_new_topics(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However long its disks take for the system topics."""
+    """Registration does not wait for the system topics to be written."""
     monkeypatch.setattr(
         "broker.features.registration.create_system_topics", lambda config, admission: trio.Event().wait()
     )

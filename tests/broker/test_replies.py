@@ -1,4 +1,4 @@
-"""Replies to requests: pushed to the client that waits, wherever it is connected, and stored once."""
+"""A reply is pushed to the waiting client, whichever replica it is connected to, and stored once."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TOPIC = "DefaultCluster_REPLY_TOPIC"
 async def open_asker(
     world: World, address: str, *, code: int = ResponseCode.SUCCESS, host: str = "10.0.9.7"
 ) -> AsyncIterator[list[Command]]:
-    """A client `asker` that is connected to one broker and takes replies with `code` (−1: it says nothing)."""
+    """Connect a client `asker` to one broker. It responds to replies with `code`, or not at all for −1."""
     pushed: list[Command] = []
 
     def on_request(addr: str, command: Command) -> Command | None:

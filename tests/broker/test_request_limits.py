@@ -25,7 +25,7 @@ BOUNDED_BY_THE_FRAME = {
     Code.SEND_MESSAGE, Code.SEND_MESSAGE_V2, Code.SEND_BATCH_MESSAGE, Code.SEND_ATOMIC, Code.SEND_REPLY_MESSAGE,
     Code.SEND_REPLY_MESSAGE_V2, Code.PUT_SCHEDULE, Code.HAND_OVER_QUEUES, Code.REGISTER_BROKER,
 }  # fmt: skip
-"""Their handlers check `maxMessageSize`, or they come from brokers. Think twice before you add one."""
+"""Exempt requests: their handlers check `maxMessageSize`, or they come from brokers. Avoid adding more."""
 
 
 def over_the_limit(response: Command) -> bool:
@@ -34,7 +34,7 @@ def over_the_limit(response: Command) -> bool:
 
 @pytest.fixture
 def dialect_reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """The size of each body that went to the slow reader."""
+    """The size of each body that went to the slow parser."""
     sizes, parse = [], fastjson.parse
     monkeypatch.setattr(fastjson, "parse", lambda data: sizes.append(len(data)) or parse(data))
     return sizes

@@ -1,4 +1,4 @@
-"""Offsets of a running consumer group are moved: in the log, and at its members."""
+"""Resetting a running consumer group moves its offsets in the log and in its members."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A subscription owns its retries: nobody else gets them, they are deleted with it, and they follow its mode."""
+"""A subscription owns its retries: no other receives them, they are deleted with it, and they follow its mode."""
 
 from __future__ import annotations
 
@@ -120,7 +120,7 @@ async def test_after_a_change_from_pop_only_the_retry_comes_again(sim: Simulatio
 
 
 async def store_as_before(replica: Replica, user: User, subscriptions: dict[str, str]) -> None:
-    """The state that an earlier release leaves: offsets without records, and one retry of each under the one name."""
+    """Store state as an earlier release did: offsets without subscription records, and retries under one shared name."""
     admission = replica.admission
     await admission.apply([TopicPut(admission.view.tables.topics.highest + 1, LEGACY, 1, 1)])
     for group, topic in subscriptions.items():

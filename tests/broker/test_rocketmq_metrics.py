@@ -23,7 +23,7 @@ QUEUEING = "rocketmq_consumer_queueing_latency_milliseconds"
 
 
 async def scrape(replica: Replica) -> dict[tuple[str, ...], float]:
-    """By name without its prefix, followed by the values of the labels that tell its series apart."""
+    """Return the samples, keyed by unprefixed metric name followed by the values of the distinguishing labels."""
     _, _, page = await make_pages(replica.parts)["/metrics"]({})
     own = ("request_code", "timer_bound_s", "le")
     return {

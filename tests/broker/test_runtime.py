@@ -1,4 +1,4 @@
-"""The process: what stops its start, what survives, what comes in as garbage."""
+"""The broker process: startup errors, what survives a failure, and garbage input."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.trio
 
 
 async def start(world: World, *configs: BrokerConfig) -> str:
-    """Why the broker does not start; "" when it does."""
+    """Return the reason why the broker does not start, or "" if it does."""
     try:
         async with open_broker(configs, world.env()) as broker:
             await broker.wait_ready()
@@ -83,7 +83,7 @@ async def test_an_asynchronous_master_without_slaves_runs(autojump_clock: MockCl
 
 
 async def test_beside_a_free_client_port_the_ha_port_is_a_free_one_too() -> None:
-    """`listenPort` 0 starts whatever else runs: the next port may be in use."""
+    """`listenPort` 0 must work even if the port after the chosen one is in use."""
 
     class Crowded(TrioNetwork):
         first = 0

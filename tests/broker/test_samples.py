@@ -1,6 +1,6 @@
-"""RocketMQ's sample files start unchanged or are refused by name; ours parse without a word.
+"""RocketMQ's sample configurations either start unchanged or name the unsupported key. trimq's parse cleanly.
 
-Keys and values are written down as facts, file by file. `SAYS` tells why a key among them has no effect here.
+The keys and values of each file are listed here. `SAYS` gives the reason for each key that has no effect.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ POSTS = {
     "sendMessageThreadPoolNums": "128",
     "pullMessageThreadPoolNums": "128",
 }
-"""What deployment posts carry on from the 3.x samples, old spellings and all."""
+"""Settings that deployment blog posts copy from the 3.x samples, including old spellings."""
 STARTS["posts/broker-a"] = POSTS
 REFUSED: dict[str, tuple[Mapping[str, str], str]] = {
     "controller/quick-start/broker-n0": (
@@ -166,7 +166,7 @@ SAYS: dict[str, str] = {
     "enableSlaveActingMaster": "a slave serves reads and keeps offsets by itself; a Raft group elects its leader",
     "isolateLogEnable": "one log per process",
 }
-"""Keys that are accepted and change nothing, and why; every other key of `STARTS` is taken."""
+"""Keys that are accepted but ignored, with the reason. Every other key of `STARTS` takes effect."""
 
 
 @pytest.mark.parametrize("name", STARTS)
@@ -204,9 +204,9 @@ async def test_masters_and_slaves_start_from_the_samples(autojump_clock: MockClo
         ready: list[tuple[str, ...]] = []
 
         async def machine(number: int, name: str) -> None:
-            # What the process knows of itself: its address and NAMESRV_ADDR. Everything else is the file's.
+            # The process supplies its own address and NAMESRV_ADDR. Everything else comes from the file.
             host = f"10.0.2.{number}"
-            # A folder of its own, too: this world has one tree of files for all machines.
+            # It also needs its own folder, because all machines in this world share one file tree.
             own = {"namesrvAddr": "10.0.1.1:9876", "brokerIP1": host, "metricsPort": "-1"}
             config = parse_settings({**STARTS[name], "storePathRootDir": name}, defaults=own).config
             assert config.replication in (Strategy.SYNC, Strategy.ASYNC)
@@ -238,7 +238,7 @@ async def test_a_master_starts_from_its_sample(autojump_clock: MockClock, name: 
     async with trio.open_nursery() as nursery:
         await nursery.start(partial(serve_namesrv, NamesrvConfig(), world.at("10.0.1.1")))
         own = {"namesrvAddr": "10.0.1.1:9876", "brokerIP1": "10.0.2.1", "metricsPort": "-1"}
-        # Only the name server of a sample that names one stands elsewhere here.
+        # The only change to a sample is its name server address.
         settings = {key: value for key, value in STARTS[name].items() if key != "namesrvAddr"}
         async with open_broker([parse_settings(settings, defaults=own).config], world.env("10.0.2.1")) as broker:
             await broker.wait_ready()

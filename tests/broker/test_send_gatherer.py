@@ -52,12 +52,12 @@ async def test_one_pass_is_one_run(autojump_clock: MockClock, monkeypatch: pytes
     runs, admit = count(), PlainSends._admit
     monkeypatch.setattr(PlainSends, "_admit", lambda *args: (next(runs), admit(*args))[1])
     async with connected_users() as users:
-        await send_at_once(users)  # the sends that came alone have paused gathering
+        await send_at_once(users)  # the earlier single sends paused gathering
         before = next(runs)
         with counted_calls() as found:
             await send_at_once(users)
         assert next(runs) - before <= 3
-    assert found["calls"] / CONNECTIONS < 620  # with the clients, which are most of it
+    assert found["calls"] / CONNECTIONS < 620  # includes the clients, which make most of the calls
 
 
 async def test_each_connection_gets_its_own_response(autojump_clock: MockClock) -> None:

@@ -1,4 +1,4 @@
-"""Consumers of our client at the slaves: sent there because they lag, and left there while the master is down."""
+"""trimq's consumers read from slaves when they lag, and stay there while the master is down."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def connect(world: World, host: str) -> AbstractAsyncContextManager[Client]:
 
 @pytest.fixture
 def pulls(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
-    """How often each broker host was asked for messages."""
+    """The number of pulls that each broker host received."""
     counted: Counter[str] = Counter()
     pull = PullProcessor.pull
 
@@ -109,7 +109,7 @@ async def test_a_slave_serves_whoever_comes_while_the_master_is_down(autojump_cl
         await until(lambda: slave.replica().store.dispatched == master.replica().store.dispatched)
 
         async def first_after(host: str, group: str) -> float:
-            """Seconds from connecting to the first message."""
+            """Return the seconds from connecting to the first message."""
             begun = trio.current_time()
             got = trio.Event()
 

@@ -1,4 +1,4 @@
-"""What clients and operators see of a tier."""
+"""Tiered storage as clients and operators see it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Delivery at any time: on time, once, moved on when far, recalled, listed, kept by retention; by frames."""
+"""Timer messages, with raw requests: exactly-once delivery on time, rollover, recall, listing and retention."""
 
 from __future__ import annotations
 
@@ -156,14 +156,14 @@ async def test_a_repeated_send_of_a_foreign_client_waits_once(autojump_clock: Mo
     async with open_local() as (_, user, world):
         first = await send_timed(user, b"x", id="U1", TIMER_DELAY_SEC="5")
         world.network.reset("10.0.9.1")
-        await trio.sleep(0.5)  # another due time now, and its client picks another queue
+        await trio.sleep(0.5)  # the retry has a new due time and another queue
         props = {"TIMER_DELAY_SEC": "5", "UNIQ_KEY": "U1"}
         again = await user.send("T", b"x", queue=1, props=props)
         assert (again.code, again.ext["dup"], again.ext["msgId"]) == (0, "1", first.ext["msgId"])
         assert (await listed(user))[1] == 1
 
 
-# --- far
+# --- far in the future
 
 
 @asynchronous
@@ -200,7 +200,7 @@ async def test_a_recalled_message_is_not_delivered(autojump_clock: MockClock) ->
         far = (await send_timed(user, b"far", id="F", TIMER_DELAY_SEC="30")).ext["recallHandle"]
         await send_timed(user, b"stays", id="S", TIMER_DELAY_SEC="5")
         assert (await recall(user, near)).ext["msgId"] == "N"
-        await trio.sleep(10)  # the far one was moved on by now
+        await trio.sleep(10)  # the far timer has rolled over by now
         assert (await recall(user, far)).code == 0
         again = await recall(user, far)
         assert again.code == ResponseCode.ILLEGAL_OPERATION
@@ -216,7 +216,7 @@ async def test_a_recalled_message_is_not_delivered(autojump_clock: MockClock) ->
 async def test_a_recall_costs_the_same_however_much_is_stored(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The handle says when the message is due: no file of the key index is read."""
+    """The handle contains the due time, so no key index file is read."""
     async with open_local() as (replica, user, _world):
         same_time = str(wall_ms() + 3_600_000)
         handles = [

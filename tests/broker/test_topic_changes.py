@@ -1,4 +1,4 @@
-"""Changes of a topic by operators: carried out whole, or refused with what to do instead."""
+"""An operator's change to a topic is applied completely, or refused with advice."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ COMPACTED = "+cleanup.policy=COMPACTION"
 
 @asynccontextmanager
 async def running(world: World, name: str, **changes: object) -> AsyncIterator[User]:
-    """A replica group on a machine of its own, and a client of it."""
+    """Start a replica group on its own machine, and connect a client to it."""
     config = group(name, namesrv=(NAMESRV,), broker_ip=f"10.0.0.{'abc'.index(name) + 1}", **changes)
     async with (
         process(world, config) as broker,

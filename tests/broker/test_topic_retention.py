@@ -1,4 +1,4 @@
-"""Limits of single topics, purging, and the reserve of a disk that fills."""
+"""Per-topic retention limits, purging, and the reserve of a disk that is filling up."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Transactions by frames: what is visible when, who is asked, and what a repeated or contradicting end is told."""
+"""Transactions, with raw requests: visibility, check-back, and repeated or contradictory commits and rollbacks."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ async def test_a_half_message_is_invisible_until_it_is_committed(autojump_clock:
     async with open_local() as (_, user, _world):
         await user.send("T", b"plain", queue=1)
         half = await send_half(user, "T", b"paid", TAGS="A", KEYS="k")
-        # The answer describes the half message, but names the queue that was asked for.
+        # The response describes the half message, but names the requested queue.
         assert (half.ext["queueId"], half.ext["queueOffset"], half.ext["transactionId"]) == ("1", "0", "U1")
         assert len(messages(await user.pull("T", 1, 0))) == 1
         assert (await end(user, half, UNKNOWN)).code == 0
@@ -207,7 +207,7 @@ async def test_immunity_delays_the_check_and_then_only_a_check_decides(autojump_
         assert checks(user)
         assert (await end(user, half, COMMIT)).code == ResponseCode.ILLEGAL_OPERATION
         assert (await end(user, half, COMMIT, checked=True)).code == 0
-        for far in ("9999999", "9" * 5_000):  # Python reads no number of so many digits
+        for far in ("9999999", "9" * 5_000):  # Python refuses to parse that many digits
             props = {"TRAN_MSG": "true", "PGROUP": "pay", "CHECK_IMMUNITY_TIME_IN_SECONDS": far}
             refused = await user.send("T", b"x", props=props)
             assert refused.code == ResponseCode.MESSAGE_ILLEGAL
@@ -270,7 +270,7 @@ async def test_the_leader_may_die_between_the_halves(autojump_clock: MockClock) 
             again = await end(user, halves[0], COMMIT)
             assert (again.code, again.ext["queueOffset"]) == (0, committed.ext["queueOffset"])
             assert (await end(user, halves[1], COMMIT)).code == ResponseCode.SYSTEM_ERROR
-            assert (await end(elsewhere, halves[2], COMMIT)).code == 0  # passed on to the leader
+            assert (await end(elsewhere, halves[2], COMMIT)).code == 0  # forwarded to the leader
             assert (await end(elsewhere, halves[3], ROLLBACK)).code == 0
             await be_producer(user, "pay")
             await trio.sleep(3)
@@ -318,7 +318,7 @@ async def test_a_producer_that_is_behind_with_its_answers_is_waited_for(autojump
         await be_producer(user, "pay")
         halves = [await send_half(user, "T", b"%d" % number, id=f"U{number}") for number in range(40)]
         await until(lambda: checks(user))
-        for half in halves[1:-1]:  # of the first and the last one it never knows
+        for half in halves[1:-1]:  # the first and the last are never resolved
             await trio.sleep(0.5)
             assert (await end(user, half, COMMIT, checked=True)).code == 0
         assert len(checks(user)) == 40

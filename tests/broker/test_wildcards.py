@@ -19,7 +19,7 @@ from trimq.wire.command import Command
 
 
 async def bodies(consumer, seconds: float = 10) -> list[str]:
-    """All that comes within so much simulated time."""
+    """Return all bodies that arrive within `seconds` of simulated time."""
     found = []
     with trio.move_on_after(seconds):
         async for message in consumer:

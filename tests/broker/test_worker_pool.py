@@ -1,4 +1,4 @@
-"""A worker pool keeps nothing of the requests that it has served."""
+"""A worker pool keeps no references to the requests that it has served."""
 
 from __future__ import annotations
 

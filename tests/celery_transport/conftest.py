@@ -31,5 +31,5 @@ def vhost() -> str:
 
 @pytest.fixture
 def url(broker: BrokerThread, vhost: str) -> str:
-    """Of a virtual host that only this test uses."""
+    """The URL of a virtual host that only this test uses."""
     return f"trimq://{broker.namesrv}/{vhost}"

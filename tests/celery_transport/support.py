@@ -50,14 +50,14 @@ class Worker:
 
 
 def notes(folder: Path) -> list[str]:
-    """What the tasks of `worker_app` have written."""
+    """Return the lines that the tasks of `worker_app` have written."""
     path = folder / "notes"
     return path.read_text().split() if path.exists() else []
 
 
 @contextmanager
 def running_worker(url: str, folder: Path, *options: str, name: str = "w", **environment: str) -> Iterator[Worker]:
-    """A worker that is ready, and that shuts down warmly at the end unless it was killed."""
+    """Start a worker and wait until it is ready. It gets a warm shutdown at the end, unless it was killed."""
     command = [sys.executable, "-m", "celery", "-A", "tests.celery_transport.worker_app", "worker", "-l", "INFO"]
     environment = {**os.environ, "CELERY_BROKER_URL": url, "NOTES": str(folder / "notes"), **environment}
     log = folder / f"{name}.log"

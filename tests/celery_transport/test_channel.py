@@ -47,7 +47,7 @@ class Reader:
         return taken
 
     def words(self, count: int = 1) -> list[Any]:
-        """Acknowledge so many tasks, and return their first arguments."""
+        """Acknowledge `count` tasks and return their first arguments."""
         words = []
         for _ in range(count):
             (message,) = self.take()
@@ -302,7 +302,7 @@ def test_revocations_reach_a_worker_that_starts_later(url: str) -> None:
 
 
 def store_as_first_release(client: blocking.Client, topic: str, queue: str, word: str, **headers: str) -> None:
-    """What commit 9b7f69f wrote, with fewer headers."""
+    """Store a task in the format of the first release, with fewer headers."""
     properties = {"delivery_info": {"exchange": "", "routing_key": queue}, "priority": 0, "delivery_tag": word}
     envelope = {
         "body": json.dumps([[word], {}, {}]),

@@ -73,7 +73,7 @@ class Site:
         return trimq.connect(NAMESRV, user=user, secret=secret, default_timeout=default_timeout)
 
     async def add_accounts(self) -> None:
-        """Create the admin `root`, as whom commands run from now on, and `idle`, who has no rights."""
+        """Create the admin `root`, which later commands log in as, and `idle`, which has no rights."""
         await self.succeed("account add root --admin --secret secret-of-root")
         self.environment = login("root")
         await self.succeed("account add idle --secret secret-of-idle")

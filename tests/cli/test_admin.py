@@ -34,7 +34,7 @@ Read = Callable[[], Any]
 
 
 class Scripted:
-    """A broker that answers from a table and remembers the topics it was told to create."""
+    """A broker that responds from a table and records the topics that it is asked to create."""
 
     def __init__(self, responses: Responses) -> None:
         self.responses = responses
@@ -74,7 +74,7 @@ async def cluster_of(**brokers: Responses) -> AsyncIterator[tuple[str, dict[str,
 
 @asynccontextmanager
 async def replica_of(responses: Responses) -> AsyncIterator[str]:
-    """A replica that no name server knows; yields its address."""
+    """Start a replica that is not registered with any name server, and yield its address."""
     async with trio.open_nursery() as nursery:
         port: int = await nursery.start(serve_remoting, TrioNetwork(), "127.0.0.1", 0, Scripted(responses))
         yield f"127.0.0.1:{port}"
@@ -83,7 +83,7 @@ async def replica_of(responses: Responses) -> AsyncIterator[str]:
 
 @pytest.fixture
 def read(capsys: pytest.CaptureFixture[str]) -> Read:
-    """What the last command printed, as JSON."""
+    """Returns the last command's output, parsed as JSON."""
     return lambda: json.loads(capsys.readouterr().out)
 
 

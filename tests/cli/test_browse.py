@@ -1,4 +1,4 @@
-"""Commands that read topics by hand, look at connected clients, and time sends, against what was sent."""
+"""The commands that browse topics, list connected clients and time sends, checked against known data."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def test_consumers_and_producers_tell_of_themselves(namesrv: str, fresh: Names) 
 async def test_name_servers_forget_a_topic_that_no_broker_has_and_keep_one_that_another_has(
     autojump_clock: object,
 ) -> None:
-    """trimq's brokers tell them, Apache's do not: here the name servers have a topic of which nobody tells."""
+    """trimq's brokers report them and Apache's do not. Here the name servers have a topic that no broker reports."""
     world = World()
     async with (
         name_server(world),

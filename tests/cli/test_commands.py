@@ -1,4 +1,4 @@
-"""The `trimq` command line as such: quick, complete, clear about mistakes."""
+"""The `trimq` command line in general: startup time, completeness and usage errors."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from trimq.errors import NoRoute
 
 
 def commands(group: click.Command, path: tuple[str, ...] = ()) -> list[tuple[tuple[str, ...], click.Command]]:
-    """Every command with its path; loads all of them."""
+    """Load every command and return each with its path."""
     found = [(path, group)]
     if isinstance(group, click.Group):
         context = click.Context(group)

@@ -1,4 +1,4 @@
-"""`trimq doctor` at a real cluster, healthy and broken; and its rules."""
+"""`trimq doctor` against a real cluster, healthy and broken, and its individual rules."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from trimq.wire.body.group import ReplicaStatus
 
 
 def declared(namesrv: str, status: int) -> list[str]:
-    """What it finds."""
+    """Return the doctor's findings."""
     command = [sys.executable, "-m", "trimq.cli", "doctor", "--json", "-n", namesrv]
     done = subprocess.run(command, capture_output=True, text=True, env=os.environ, timeout=60)
     assert done.returncode == status, done

@@ -1,4 +1,4 @@
-"""Each illness is brought about at a cluster in memory, and `trimq doctor` names it and nothing else."""
+"""Each problem is induced in an in-memory cluster, and `trimq doctor` reports it and nothing else."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.trio
 
 
 class SetClock(LoopClock):
-    """A wall clock that somebody sets."""
+    """A wall clock that the test can step."""
 
     ahead_ms = 0
 
@@ -196,7 +196,7 @@ async def test_two_clients_with_one_id_are_named(autojump_clock: object) -> None
         for host in ("10.0.7.4", "10.0.7.5"):
             mq: Client = await stack.enter_async_context(here.client("twin", host))
             await stack.enter_async_context(mq.subscribe("T", group="g", start=trimq.Start.LAST))
-            await trio.sleep(1)  # the network takes no time here, and nobody starts in the same instant
+            await trio.sleep(1)  # the network has no latency, but real clients never start in the same instant
         await trio.sleep(60)
         found = [each for each in await here.findings() if "has no" not in each.what]
         assert [each.what for each in found] == ["clients of g share an id"]

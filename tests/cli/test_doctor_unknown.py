@@ -19,7 +19,7 @@ pytestmark = pytest.mark.trio
 
 
 async def findings(site: Site, environment: Mapping[str, str | None] | None = None) -> dict[str, str]:
-    """Each finding with its state."""
+    """Return the state of each finding."""
     text, as_json = await site.run("doctor", environment), await site.run("doctor --json", environment)
     found = {each["what"]: each["state"] for each in json.loads(as_json.stdout)}
     assert text.exit_code == as_json.exit_code == (1 if found else 0)

@@ -1,4 +1,4 @@
-"""Commands with mqadmin's names against a running broker: what they show is what was sent."""
+"""The commands with mqadmin's names, against a running broker, checked against known data."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def reported(namesrv: str, *arguments: str, status: int = 0) -> Any:  # Any: wha
 def sent(
     namesrv: str, topic: str, count: int, *, queues: int = 1, group: str = "", read: int = 0
 ) -> list[trimq.Receipt]:
-    """Messages `0`, `1`, ... in turn over the queues; the group has read so many of queue 0."""
+    """Send messages `0`, `1`, ... round-robin over the queues, and let the group read some of queue 0."""
 
     async def body() -> list[trimq.Receipt]:
         async with trimq.connect(namesrv) as mq:

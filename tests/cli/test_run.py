@@ -42,7 +42,7 @@ def running(folder: Path, *arguments: str):
 
 
 def ready(process: subprocess.Popen) -> int:
-    """The process id in the next startup line."""
+    """Return the process id in the next startup line."""
     for line in process.stderr:
         if found := re.fullmatch(r"trimq: consuming orders \(group billing\) from \S+ \[asyncio, pid (\d+)\]\n", line):
             return int(found[1])

@@ -1,4 +1,4 @@
-"""Lines of standard input: each is stored or named, and it is said where to go on."""
+"""Sending from standard input: each line is stored or reported, along with the line to resume from."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from trimq.typed_text import LineReader
 
 @asynccontextmanager
 async def producing(stored: list[str]) -> AsyncIterator[Producer]:
-    """A producer at a broker that takes bodies up to 100 bytes; afterwards `stored` has what is there."""
+    """Yield a producer for a broker that accepts bodies up to 100 bytes. On exit, fill `stored` from the topic."""
     world = World()
     async with (
         name_server(world),

@@ -31,7 +31,7 @@ def environment(tmp_path: Path) -> dict[str, str]:
 
 @contextmanager
 def standalone(tmp_path: Path, *arguments: str) -> Iterator[str]:
-    """A running standalone; yields its name server's address and stops it as Ctrl-C would."""
+    """Start a standalone server, yield its name server address, and stop it as Ctrl-C would."""
     command = [sys.executable, "-m", "trimq.cli", "standalone", "--dir", str(tmp_path / "data"), "--port", "0"]
     with subprocess.Popen(
         [*command, *arguments],
@@ -57,7 +57,7 @@ def standalone(tmp_path: Path, *arguments: str) -> Iterator[str]:
 
 
 def trimq(tmp_path: Path, *arguments: str, stdin: str | None = None, status: int = 0) -> str:
-    """Run a command; what it printed."""
+    """Run a command and return its output."""
     done = subprocess.run(
         [sys.executable, "-m", "trimq.cli", *arguments],
         input=stdin,
@@ -163,7 +163,7 @@ def test_start_and_stop_take_less_than_two_seconds_of_processor_time(tmp_path: P
 
 @pytest.mark.trio
 async def test_a_start_waits_for_nothing_on_its_way_to_ready(autojump_clock: object) -> None:
-    """Computing takes no time by this clock, so what passes is spent waiting."""
+    """Computation takes no time on this clock, so any elapsed time was spent waiting."""
     world = World()
     began = trio.current_time()
     async with name_server(world), open_local(world, namesrv=(NAMESRV,)):

@@ -1,7 +1,7 @@
-"""Every command of `trimq admin` says what is known from what was sent, as text and as JSON.
+"""Every `trimq admin` command reports the expected values for known data, as text and as JSON.
 
-`tests/interop/test_same_figures.py` has RocketMQ's mqadmin take the same steps. Commands that change a replica group
-need several processes: `tests/drills/group_commands.py`.
+`tests/interop/test_same_figures.py` runs the same steps with RocketMQ's mqadmin. Commands that change a replica group
+need several processes and are in `tests/drills/group_commands.py`.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ HANG_S = 60
 
 
 class Step(NamedTuple):
-    """A command line and the words of its output, without punctuation; `...` stands for any."""
+    """A command line and the expected words of its output, without punctuation. `...` matches any words."""
 
     line: str
     text: str
     json: str
     mqadmin: str | None = None
     soon: bool = False
-    """It shows what comes by itself after a while: ask until it has."""
+    """The output becomes correct only after a while, so the command is repeated until it is."""
 
 
 def message(line: str, mqadmin: bool = True) -> Step:
@@ -175,7 +175,7 @@ def says(output: str, expected: str) -> bool:
 
 
 def ours(form: str, words: list[str], partly: bool = False) -> str:
-    """What `trimq admin` prints, or why it failed. `partly`: replicas may be down."""
+    """Return the output or error of `trimq admin`. With `partly`, replicas may be down."""
     result = CliRunner().invoke(admin, words + ["--json"] * (form == "json"), catch_exceptions=False)
     if result.exit_code and not (partly and "is unknown: no response" in result.stderr):
         return f"failed:{result.output}".replace(" ", "_")
@@ -189,7 +189,7 @@ async def walk(
     *,
     supported: Callable[[str], bool] = lambda line: True,
 ) -> None:
-    """Take all steps at a broker of its own; as text those that `form` does not have, or that are not `supported`."""
+    """Run all steps against a new broker. Steps that `form` lacks, or that are not `supported`, run as text."""
     config = BrokerConfig(
         cluster_name="C",
         broker_name="b",

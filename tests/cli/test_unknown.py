@@ -54,7 +54,7 @@ NAME_SERVER_ONLY = {
     "admin wipeWritePerm": "-b broker-b",
     "admin addWritePerm": "-b broker-b",
 }
-"""Name servers have no accounts: they show routes to everybody and accept changes from their own machine."""
+"""Commands served by name servers, which have no accounts: routes are public, and changes must come from their host."""
 
 WHOLE_CLUSTER = {
     "admin getBrokerLiteInfo": "",
@@ -246,7 +246,7 @@ KEY_QUERIES = (
     "admin queryMsgByKey",
     "admin queryMsgTraceById",
 )
-"""Any replica serves them."""
+"""Commands that any replica can serve."""
 
 REFUSED = re.compile("not signed|with this secret|may not|may only")
 HEALTHY = re.compile(r'nothing is wrong|messages behind|subscribe alike|: done|: deleted|"ok": true|^\[\]$', re.M)
@@ -380,7 +380,7 @@ ERRORS_IN_THE_RESULT = {"invoke", "diagnose", "replica_groups", "nodes"}
 
 
 def admin_calls(admin: trimq.Admin, message: trimq.Received) -> dict[str, Callable[[], Awaitable[object]]]:
-    """Every method of `mq.admin` that sends a request to brokers."""
+    """Return a call for every method of `mq.admin` that sends a request to brokers."""
 
     async def dead_letters() -> object:
         async with admin.dead_letters("g") as letters:

@@ -1,8 +1,7 @@
-"""One real broker for the tests of this folder: name server and a `local` group, on real sockets, in a thread.
+"""One real broker for this folder's tests: a name server and a `local` replica group, on real sockets.
 
-Servers are Trio, clients run under either library: so the servers have a thread of their own, and a test runs its
-client with `anyio.run` on whatever backend it is about. Topics and groups are named by the test, so all may share the
-broker.
+The servers need Trio while clients run under Trio or asyncio, so the servers have their own thread and each test runs
+its client with `anyio.run`. Tests use unique topic and group names, so they can all share the broker.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BrokerThread]:
 
 @pytest.fixture(params=["tcp", pytest.param("websocket", marks=[pytest.mark.slow, pytest.mark.computes])])
 def namesrv(broker: BrokerThread, request: pytest.FixtureRequest) -> str:
-    """The name server's address of a running broker. Every test of the library runs over TCP and over WebSocket."""
+    """The name server address of the running broker. Every library test runs over both TCP and WebSocket."""
     if request.param == "tcp":
         return broker.namesrv
     host, _, port = broker.namesrv.rpartition(":")

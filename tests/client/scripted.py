@@ -1,9 +1,9 @@
-"""A cluster in memory that answers as the protocol says, and misbehaves on command.
+"""A scripted in-memory cluster that follows the protocol and misbehaves on command.
 
-Not a broker: one producer table per replica group, lists of bodies instead of a log, no consumers. It exists for what
-a real broker does only by chance or not at all: answers lost at a chosen moment, frozen leaders, stale hints,
-refusals. What a real broker does by itself is tested against the real one. Everything is synchronous inside
-`send_all`, so a test owns the order of events; it runs under Trio and asyncio.
+It is not a broker: each replica group has a producer table and lists of bodies instead of a log, and there are no
+consumers. It exists to produce cases that a real broker produces rarely or never, such as responses lost at a chosen
+moment, frozen leaders, stale hints and refusals. Normal behaviour is tested against the real broker. Requests are
+served synchronously inside `send_all`, so a test controls the order of events. It runs under Trio and asyncio.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ class Stored:
 
 @dataclass
 class Group:
-    """One replica group: its log, and who leads."""
+    """One replica group, with its log and its leader."""
 
     name: str
     addresses: list[str]
     term: int = 1
     leader: str | None = None
     registered: str | None = None
-    """Whom the name server believes to lead."""
+    """The leader according to the name server."""
     is_trimq: bool = True
     version: int = VERSION
     hints: bool = True
@@ -63,7 +63,7 @@ class Group:
     ends: dict[int, int] = field(default_factory=lambda: defaultdict(int))
 
     def elect(self, addr: str | None) -> None:
-        """A new leader, known to the name server at once."""
+        """Set a new leader and register it with the name server at once."""
         self.leader = addr
         self.term += 1
         if addr is not None:
@@ -75,12 +75,15 @@ class Group:
 
 
 Validate = Callable[["Group", Command, SendHeader], "Command | str | None"]
-"""Decides over a send: an answer instead of the normal one, "drop" for none at all, "lose" for storing without an
-answer, None for the normal course."""
+"""Decides the fate of a send.
+
+It returns a response to use instead of the normal one, "drop" to ignore the send, "lose" to store it without
+responding, or None for normal handling.
+"""
 
 
 class Server:
-    """One address."""
+    """The server at one address."""
 
     def __init__(self, addr: str, cluster: Cluster, group: Group | None) -> None:
         self.addr = addr
@@ -92,7 +95,7 @@ class Server:
         self.frames = 0
 
     def kill(self) -> None:
-        """As kill -9: every connection ends, new ones are refused."""
+        """Simulate kill -9: close every connection and refuse new ones."""
         self.alive = False
         for stream in self.streams:
             stream.end()
@@ -150,12 +153,12 @@ class MemoryStream:
 
 
 class Cluster:
-    """A name server and replica groups; also the network that leads to them."""
+    """A name server and replica groups. It also acts as the client's network."""
 
     def __init__(self, groups: Mapping[str, int], *, topics: Mapping[str, int]) -> None:
         self.topics = dict(topics)
         self.without: dict[str, set[str]] = {}
-        """Topic to the groups that do not have it (yet)."""
+        """The replica groups that do not have each topic yet."""
         self.groups = {
             name: Group(name, [f"{name}{number}:1" for number in range(count)]) for name, count in groups.items()
         }
@@ -183,7 +186,7 @@ class Cluster:
     async def serve(self, handler: StreamHandler, host: str, port: int, *, task_status: TaskStatus) -> None:
         raise OSError("this network only connects")
 
-    # Answers
+    # Responses
 
     def respond(self, server: Server, command: Command) -> Command | None:
         group = server.group
@@ -281,7 +284,7 @@ class Cluster:
 def reply(
     command: Command, code: int, *, remark: str = "", ext: Mapping[str, str] | None = None, body: bytes = b""
 ) -> Command:
-    """An answer to a request."""
+    """Build a response to a request."""
     return Command(code=code, opaque=command.opaque, flag=1, remark=remark, ext=dict(ext or {}), body=body)
 
 
@@ -294,7 +297,7 @@ def placed(queue: int, offset: int, *, duplicate: bool = False) -> dict[str, str
 
 @asynccontextmanager
 async def client_of(cluster: Cluster, *, default_timeout: float = 10.0) -> AsyncIterator[Client]:
-    """A client of a scripted cluster, with nothing left to chance."""
+    """Open a deterministic client of a scripted cluster."""
     rng = random.Random("client")
     async with open_client(
         NAMESRV, cluster, FixedClock(), rng, client_id="test@1", default_timeout=default_timeout
@@ -303,7 +306,7 @@ async def client_of(cluster: Cluster, *, default_timeout: float = 10.0) -> Async
 
 
 def run(backend: str, body: Callable[[], Awaitable[None]]) -> None:
-    """Run a test body; under Trio time jumps to the next timer as soon as nothing else can happen."""
+    """Run a test body. Under Trio, time jumps to the next timer whenever all tasks are blocked."""
     options: dict[str, Any] = {}  # Any: AnyIO hands it to the backend
     if backend == "trio":
         options["clock"] = MockClock(autojump_threshold=0)

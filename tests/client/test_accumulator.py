@@ -1,4 +1,4 @@
-"""The accumulator against a model of the broker's rule for sequences, under losses, refusals and give-ups."""
+"""The accumulator against a model of the broker's sequence rules, with lost, refused and abandoned sends."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def receipt(one: Slot) -> Receipt:
     return Receipt(one.message.message.id, one.queue, 0, SendStatus.OK, False, from_ms(0))
 
 
-# What one accumulator does, step by step
+# Individual cases
 
 
 def test_a_quiet_lane_sends_at_once_and_a_busy_one_in_batches() -> None:
@@ -220,12 +220,12 @@ def test_expired_messages_are_named_once() -> None:
     assert accumulator.expired(10.0) == []
 
 
-# All of it at once, against the rule
+# Random runs against the model
 
 
 @dataclass
 class Log:
-    """One producer's part of a replica group, by the rule of duplicates (first, count) above a floor."""
+    """One producer's state in a replica group, which deduplicates by (first, count) above a floor."""
 
     next: int = 0
     floor: int = 0
@@ -247,7 +247,7 @@ class Log:
 
 
 class Wire:
-    """A connection: requests arrive in order, answers come back in order, both are lost when it breaks."""
+    """A connection that delivers requests and responses in order, and loses both when it breaks."""
 
     def __init__(self, log: Log, rng: random.Random) -> None:
         self.log = log

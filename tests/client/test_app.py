@@ -183,7 +183,7 @@ def test_a_service_with_retries_middleware_and_a_resource(mq_app, options: dict)
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_the_life_of_an_application(mq: BrokerThread, backend: str) -> None:
-    """The policy is stored, a plain wrapper's coroutine is awaited, and resources outlive a handler that hangs."""
+    """The policy is stored, a plain wrapper's coroutine is awaited, and resources outlive a hanging handler."""
     app, events = App(shutdown_timeout=0.05), []
     policy = trimq.RetryPolicy(max_attempts=3, delays=[1, 10])
 

@@ -33,7 +33,7 @@ def test_messages_of_several_topics_are_one_entry_and_stored_once(backend: str, 
             assert first[2].offset == first[1].offset + 1
             assert not any(receipt.duplicate for receipt in first)
             await producer.send(trimq.Message(topic=stock, body=b"after"))
-            # The same objects again: recognised by their ids, as after an unknown outcome.
+            # Resending the same objects, as after an unknown outcome, is deduplicated by their ids.
             again = await producer.send_atomic(together)
             assert [(r.queue, r.offset, r.offset_id) for r in again] == [
                 (r.queue, r.offset, r.offset_id) for r in first

@@ -1,4 +1,4 @@
-"""Where a new consumer group begins: what `start` says of messages that are there already, and nothing sent since."""
+"""A new consumer group's `start` applies to existing messages only, never to those sent after it subscribed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Names = Callable[[str], str]
 async def consumed(
     mq: trimq.Client, topic: str, group: str, last: bytes, *, count: int = 1, **options: object
 ) -> list[bytes]:
-    """What a member gets until `last`, which is sent after it has subscribed, and `count` messages are there."""
+    """Subscribe, send `last`, and return the bodies received once `last` and `count` messages have arrived."""
     got: list[bytes] = []
 
     async def handle(message: trimq.Received) -> None:

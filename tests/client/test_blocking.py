@@ -1,4 +1,4 @@
-"""The facade for plain threads, against a real broker."""
+"""The blocking API, against a real broker."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Topics that a running consumer takes up and leaves."""
+"""Subscribing to topics and unsubscribing from them on a running consumer."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_a_topic_comes_and_goes_while_the_consumer_runs(backend: str, namesrv: s
             async with mq.subscribe(first, group=group) as consumer:
                 await tasks.start(consumer.run, bill)
                 await consumer.subscribe(second, trimq.Tag("paid"))
-                await consumer.subscribe(second, trimq.Tag("paid"))  # no matter
+                await consumer.subscribe(second, trimq.Tag("paid"))  # idempotent
                 await mq.send(second, b"refund", tag="paid")
                 await mq.send(second, b"not wanted", tag="open")
                 await until(lambda: got == [b"refund"])

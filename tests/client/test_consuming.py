@@ -1,4 +1,4 @@
-"""Every way to consume, against a real broker: where it begins, what bounds it, who gets which queue."""
+"""Every consumer mode against a real broker: start offsets, flow control and queue assignment."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_a_group_begins_at_a_time(backend: str, namesrv: str, fresh: Names) -> N
             await anyio.sleep(0.05)
             now = datetime.now(UTC)
             await fill(mq, topic, 3, first=3)
-            # A queue that still begins at 0 is "young": every new group gets 0 there, whatever it asks (RocketMQ).
+            # A queue that still starts at 0 is "young": as in RocketMQ, every new group starts there at 0.
             async with mq.pull(fresh("g")) as reader:
                 (queue,) = await reader.queues(topic)
                 at = await reader.offset_at(queue, now)
@@ -116,7 +116,7 @@ def test_a_message_that_hangs_stops_its_queue_at_the_span(backend: str, namesrv:
                     async for message in consumer:
                         async with message:
                             seen += 1
-                        if seen == 60:  # now for what must not come
+                        if seen == 60:  # wait a little longer for messages that must not arrive
                             reading.deadline = anyio.current_time() + 1
                 assert 60 <= seen < 200
                 assert set(consumer.positions().values()) >= {0}
@@ -196,7 +196,7 @@ def test_a_suspended_ordered_queue_rests_and_no_attempt_is_counted(backend: str,
 def test_an_ordered_queue_that_is_reset_waits_for_the_handler_of_before(
     backend: str, namesrv: str, fresh: Names
 ) -> None:
-    """Found by the simulation (seed 50328): the broker sent a reader back, and two handlers had the queue at once."""
+    """When the broker rewinds a reader, two handlers must not process the queue at once."""
 
     async def body() -> None:
         topic, group = fresh("t"), fresh("g")

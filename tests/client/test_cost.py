@@ -1,6 +1,6 @@
-"""A guard by counts: what a message costs an application that sends, beside the server's part.
+"""Performance regression tests that count the client-side cost of sending a message.
 
-As `tests/bench/test_cost.py`: seconds differ on a shared machine, counts do not.
+As in `tests/bench/test_cost.py`, they count calls because timings vary on a shared machine.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ async def send_all(producer: Producer) -> None:
 
 
 def quick_cluster() -> Cluster:
-    """Its answers cost next to nothing."""
+    """Return a scripted cluster whose responses cost almost nothing."""
     cluster = Cluster({"a": 1}, topics={"t": 4})
     cluster.validate = lambda group, command, header: reply(command, 0, ext=placed(header.queue_id, 0))
     return cluster
@@ -43,7 +43,7 @@ def quick_cluster() -> Cluster:
 
 @BACKENDS
 def test_a_message_that_was_sent_leaves_nothing_to_collect(backend: str) -> None:
-    """In a process of its own: the collector also counts what brokers in threads of other tests leave."""
+    """Runs in its own process, because the collector would also count garbage from other tests' broker threads."""
     subprocess.run([sys.executable, "-m", "tests.client.test_cost", backend], check=True, cwd=Path(__file__).parents[2])
 
 

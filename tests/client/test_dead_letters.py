@@ -1,4 +1,4 @@
-"""Retries through the configured steps into the dead letters; looked at, edited and sent again, one result each."""
+"""Retries with the configured delays, then inspecting, editing and redriving the dead letters."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from trimq.cli.admin import command
 
 
 async def bury(mq: trimq.Client, topic: str, group: str, count: int, *, attempts: int = 3) -> list[str]:
-    """Messages whose handler always fails, until all are dead letters; the attempts that each had."""
+    """Send messages and fail them until all are dead letters. Return the attempts that were made."""
     seen: list[str] = []
 
     async def fail(message: trimq.Received) -> None:

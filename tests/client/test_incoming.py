@@ -1,4 +1,4 @@
-"""From the bytes of a pull answer to messages."""
+"""Decoding a pull response into messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Connections, hints and deadlines of the shared part, against a scripted cluster."""
+"""Connections, leader hints and deadlines of the shared client instance, against a scripted cluster."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_server_that_does_not_answer_hello_is_not_used() -> None:
 
 
 def test_who_waits_for_a_connection_that_fails_does_not_try_it_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nine producers on a dead leader's address: one refusal, not nine in a row."""
+    """Nine producers that wait for a dead leader's address cause one refused connection, not nine."""
 
     async def body() -> None:
         cluster = Cluster({"a": 1}, topics={"t": 1})

@@ -1,4 +1,4 @@
-"""How a client's block is left by `sys.exit()` and Ctrl-C: as if it were not there."""
+"""`sys.exit()` and Ctrl-C propagate through a client's `async with` block unchanged."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A consumer of many topics: what takes a moment for each is done for many at a time."""
+"""A consumer of many topics does its per-topic work concurrently."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The mistakes of a first day are refused or warned of, in words that say what to do."""
+"""Common beginner mistakes cause an error or warning that explains the fix."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Warned = Callable[[], list[str]]
 
 @pytest.fixture
 def warned(caplog: pytest.LogCaptureFixture) -> Warned:
-    """The client's warnings, as a program without any set-up of logging prints them."""
+    """The client's warnings, as a program without logging configuration prints them."""
     return lambda: [
         logging.Formatter().format(each)
         for each in caplog.records

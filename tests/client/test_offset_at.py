@@ -1,4 +1,4 @@
-"""An offset by time at a broker that gives the message nearest to the time, as Apache's before 5.0 do."""
+"""Offset lookup by time against a broker that returns the nearest message, as RocketMQ before 5.0 does."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Committing consumer offsets: what is sent again, and what is not."""
+"""Which consumer offset commits are resent, and which are skipped."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ QUEUE = Queue("T", "broker-a", 0)
 
 
 class SlowApi:
-    """Answers every update with "taken", a moment later."""
+    """Accepts every update after a short delay."""
 
     def __init__(self) -> None:
         self.requested: list[int] = []
@@ -27,19 +27,19 @@ class SlowApi:
 
 
 async def _overtaken() -> None:
-    """The commit of the old place was ignored by the brokers and answered; the new one has to be sent."""
+    """A commit in flight during a reset is acknowledged but ignored, so the same offset must be sent again."""
     api, consumed = SlowApi(), {QUEUE: 10}
     store = OffsetStore(cast(BrokerApi, api), "g", lambda: consumed)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(store.flush)
         await anyio.wait_all_tasks_blocked()
-        store.assume(QUEUE, 0)  # the brokers moved the group, and ignore what is on its way
+        store.assume(QUEUE, 0)  # the brokers reset the group and ignore the commit in flight
         api.response.set()
-    await store.flush()  # everything was consumed once more
+    await store.flush()  # everything was consumed again
     assert api.requested == [10, 10]
     await store.flush()
     assert api.requested == [10, 10], "what is committed is not sent twice"
-    store.forget(QUEUE)  # a pull was answered "moved": what is committed is not known
+    store.forget(QUEUE)  # a pull returned "moved", so the committed offset is unknown
     await store.flush()
     assert api.requested == [10, 10, 10]
 

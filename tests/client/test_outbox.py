@@ -1,4 +1,4 @@
-"""The outbox: in the application's transaction, sent in order, stored once through crashes of the relay."""
+"""The outbox: messages are written in the application's transaction, sent in order, and stored once despite crashes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Patch = pytest.MonkeyPatch
 def shop(path: Path) -> sqlite3.Connection:
     db = sqlite3.connect(path)
     outbox.create(db)
-    db.execute("PRAGMA synchronous = OFF")  # no power fails in here
+    db.execute("PRAGMA synchronous = OFF")  # these tests have no power loss
     db.execute("CREATE TABLE IF NOT EXISTS orders (name TEXT)")
     return db
 
@@ -72,7 +72,7 @@ def test_what_commits_is_sent_and_what_rolls_back_is_not(
 
 
 class Dies(Exception):
-    """The process ends here."""
+    """Simulates a crash of the process."""
 
 
 @BACKENDS
@@ -231,7 +231,7 @@ def test_a_locked_database_is_not_called_one_without_tables(tmp_path: Path) -> N
 
 
 class ManualCommit(sqlite3.Connection):
-    """As `connect(autocommit=False)` of Python 3.12: there is always a transaction, and a script is part of it."""
+    """Emulates Python 3.12's `connect(autocommit=False)`: a transaction is always open, and scripts run inside it."""
 
     def executescript(self, script: str) -> sqlite3.Cursor:
         return super().executescript(f"BEGIN;{script}")

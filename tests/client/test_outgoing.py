@@ -1,4 +1,4 @@
-"""What goes over the wire for a message, and what is refused before it does."""
+"""The encoding of outgoing messages, and their client-side validation."""
 
 from __future__ import annotations
 

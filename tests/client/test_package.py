@@ -1,4 +1,4 @@
-"""`import trimq` is cheap, and everything it promises is there."""
+"""`import trimq` is fast, and every exported name exists."""
 
 from __future__ import annotations
 

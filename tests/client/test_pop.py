@@ -214,7 +214,7 @@ def test_arguments_that_cannot_be(namesrv: str, fresh: Names, wrong: dict[str, f
     async def body() -> None:
         async with trimq.connect(namesrv) as mq:
             with pytest.raises(BadRequest):
-                async with mq.pop("t", group="g", **wrong):  # type: ignore[arg-type]  # that is the point
+                async with mq.pop("t", group="g", **wrong):  # type: ignore[arg-type]  # deliberately invalid
                     pass
 
     anyio.run(body)

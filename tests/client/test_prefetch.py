@@ -24,7 +24,7 @@ async def fill(mq, count):
 
 
 async def drain(mq):
-    """The attempts of all messages that are visible, or become so within two seconds."""
+    """Return the attempt numbers of all messages that are visible now or within two seconds."""
     found = {}
     async with consume(mq, "pop") as consumer:
         while messages := await consumer.receive(max=1000, wait=2):

@@ -171,7 +171,7 @@ def test_a_frozen_leader_is_left_once_another_one_leads() -> None:
             began = anyio.current_time()
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(other.send, message(-2))
-                for number in range(1, 200):  # new messages keep coming: silence must be noticed all the same
+                for number in range(1, 200):  # the timeout must fire even though new messages keep coming
                     tasks.start_soon(send, number)
                     await anyio.sleep(0.01)
                     if number == 50:
@@ -199,7 +199,7 @@ def test_a_leader_hint_is_followed_without_asking_the_name_server() -> None:
     run("trio", body)
 
 
-def refuse_at_followers(cluster: Cluster):  # type: ignore[no-untyped-def]  # a judge; see Cluster.judge
+def refuse_at_followers(cluster: Cluster):  # type: ignore[no-untyped-def]  # returns a `Validate`
     def validate(group: Group, command: Command, header: SendHeader) -> Command | None:
         if cluster.sends[-1][0] == group.leader:
             return None
@@ -235,7 +235,7 @@ def test_a_forwarded_success_moves_the_lane_to_the_leader() -> None:
         group = cluster.groups["a"]
         async with client_of(cluster) as mq, mq.producer() as producer:
             await producer.send(message(0))
-            group.elect("a2:1")  # a0 lives on, and passes our requests on
+            group.elect("a2:1")  # a0 stays up and forwards the requests
             receipts = [await producer.send(message(n)) for n in range(1, 4)]
             assert [receipt.leader for receipt in receipts] == ["a0:1", "a2:1", "a2:1"]
 
@@ -243,7 +243,7 @@ def test_a_forwarded_success_moves_the_lane_to_the_leader() -> None:
 
 
 def test_a_replica_that_passed_it_on_to_a_leader_that_died_is_kept() -> None:
-    """It knows the next leader before anybody else; the dead one's address is only refused."""
+    """That replica learns of the next leader first, while the dead leader's address only refuses connections."""
 
     async def body() -> None:
         cluster = Cluster({"a": 3}, topics={"t": 4})

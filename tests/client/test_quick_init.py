@@ -1,4 +1,4 @@
-"""What is made the quick way is a frozen dataclass in every other respect."""
+"""Objects built by the fast constructor otherwise behave as frozen dataclasses."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_wrong_arguments_are_named() -> None:
 
 def test_an_application_may_derive_from_it() -> None:
     class Order(Message):
-        """Has a dictionary of its own."""
+        """A subclass with a `__dict__`."""
 
     @dataclass(frozen=True, slots=True, kw_only=True)
     class Placed(Message):

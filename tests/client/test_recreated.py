@@ -32,7 +32,7 @@ async def send(mq: Client, body: str, count: int) -> None:
 
 
 async def take(consumer: AsyncIterator[Received]) -> list[str]:
-    """The bodies that arrive until there is a pause."""
+    """Return the bodies that arrive until there is a pause."""
     bodies = []
     while True:
         with trio.move_on_after(4) as pause:
@@ -83,7 +83,7 @@ async def test_a_logical_queue_keeps_its_identity_through_a_move_but_not_through
 async def test_an_offsets_file_does_not_skip_messages_of_the_successor(
     sim: Simulation, tmp_path: Path, monkeypatch
 ) -> None:
-    async def inline(function, *args):  # a thread would leave the simulated clock behind
+    async def inline(function, *args):  # the simulated clock would not wait for a thread
         return function(*args)
 
     monkeypatch.setattr("anyio.to_thread.run_sync", inline)

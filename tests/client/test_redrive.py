@@ -1,4 +1,4 @@
-"""Dead letters are sent again many at once, in their order, and remembered as far as that went."""
+"""Redrive sends dead letters in ordered batches, and records its progress."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from trimq.wire.command import Command
 
 
 async def buried(mq: trimq.Client, group: str, count: int) -> None:
-    """A consumer group and its dead letters, as they would lie there."""
+    """Create a consumer group with `count` dead letters."""
     body = SubscriptionGroupConfig(groupName=group).to_json()
     made = Command(code=RequestCode.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP, body=body)
     assert (await mq.admin._instance.call("solo", made)).code == 0

@@ -34,7 +34,7 @@ def consume(mq, kind, topic="t", **options):
 
 
 async def take(consumer, count, error=None, within=8.0):
-    """(body, attempt, time) of up to `count` messages; `error` is raised in the block of each."""
+    """Return (body, attempt, time) for up to `count` messages, raising `error` in each message's block."""
     found = []
     while len(found) < count:
         message = None

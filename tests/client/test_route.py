@@ -1,4 +1,4 @@
-"""Routes, and whose word counts about leaders."""
+"""Routes, and the precedence between sources of leader information."""
 
 from __future__ import annotations
 

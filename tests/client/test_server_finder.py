@@ -1,4 +1,4 @@
-"""An installed trimq beside an application's own `broker`, `raft` or `namesrv`."""
+"""An installed trimq coexists with an application's own `broker`, `raft` or `namesrv` package."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ sys.meta_path.append(Finder())
 
 @pytest.fixture
 def python(tmp_path: Path):
-    """Runs Python in an empty project. Its site has the finder, and servers that only say who they are."""
+    """Runs Python in an empty project, whose site-packages has the finder and stub servers that identify themselves."""
     site, project = tmp_path / "site", tmp_path / "project"
 
     def write(root: Path, files: dict[str, str]) -> None:

@@ -1,4 +1,4 @@
-"""Messages that may go anywhere avoid a replica group whose answers take long, and come back to it."""
+"""Messages without a fixed queue avoid a slow replica group until it recovers."""
 
 from __future__ import annotations
 

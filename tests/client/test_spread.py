@@ -1,4 +1,4 @@
-"""Which queue an order key has, while replica groups leave the route and come back."""
+"""The mapping of order keys to queues while replica groups leave the route and return."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ READ, READ_WRITE = 4, 6
 
 
 def route(**groups: int | tuple[int, int]) -> Route:
-    """Group (`a` is broker-a) to its number of queues, or to that and its permission."""
+    """Build a route from each group's number of queues, or (queues, permission). `a` stands for broker-a."""
     listed = []
     for name, declared in groups.items():
         count, perm = declared if isinstance(declared, tuple) else (declared, READ_WRITE)
@@ -39,7 +39,7 @@ def whole() -> Partitioner:
 
 
 async def test_a_group_that_is_gone_for_a_moment_keeps_its_keys(autojump_clock: MockClock) -> None:
-    """All replicas of a group restart: the name server has dropped it meanwhile."""
+    """While all replicas of a group restart, the name server drops it from the route."""
     before = chosen(whole())
     assert set(before) == queues("broker-a", 4) | queues("broker-b", 4)
     short = whole().renewed(route(a=4))
@@ -59,15 +59,14 @@ async def test_a_group_that_stays_away_loses_its_keys(autojump_clock: MockClock)
 
 
 async def test_a_group_that_takes_no_writes_any_more_loses_its_keys_at_once(autojump_clock: MockClock) -> None:
-    """An operator wiped its permission: sends there would be refused for good."""
+    """An operator removed its write permission, so sends to it would be refused indefinitely."""
     assert set(chosen(whole().renewed(route(a=4, b=(4, READ))))) == queues("broker-a", 4)
     gone = whole().renewed(route(a=4))
     assert set(chosen(gone.renewed(route(a=4, b=(4, READ))))) == queues("broker-a", 4)
 
 
 async def test_a_group_that_appears_gets_keys_only_after_a_while(autojump_clock: MockClock) -> None:
-    """Found by the simulation (seeds 81614 and 80844): the first messages of a key were sent while the topic was known
-    in one group only, the next ones a second later in another, and overtook them."""
+    """Otherwise a key's later messages could go to the new group and overtake its first ones."""
     lone = Partitioner(route(a=4).write_queues, start=0)
     before = chosen(lone)
     both = lone.renewed(route(a=4, b=4))

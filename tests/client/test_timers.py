@@ -1,4 +1,4 @@
-"""Delays and times of the library against a real broker: exact, listed, cancelled; under Trio and asyncio."""
+"""Sending, listing and recalling delayed messages with the library, against a real broker, under Trio and asyncio."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def test_delayed_messages_come_at_their_time_and_recalled_ones_never(backend: st
                         if len(seen) == 4:
                             break
             assert set(seen) == {b"past", b"level", b"0.3", b"0.6"}
-            # Times travel as whole milliseconds; the part behind is cut off.
+            # Times are sent as whole milliseconds, and the fraction is truncated.
             assert 0.299 <= seen[b"0.3"] < seen[b"0.6"]
             assert 0.599 <= seen[b"0.6"] < 5
             (waits,) = await mq.admin.timers(topic)

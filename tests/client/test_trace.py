@@ -40,7 +40,7 @@ def test_a_message_is_traced_from_its_sender_to_its_consumer(backend: str, names
             assert mq.instance.tracer is not None
         async with trimq.connect(namesrv) as mq:
             with anyio.fail_after(10):
-                while len(steps := await mq.admin.trace(receipt.id)) < 3:  # noqa: ASYNC110  (nobody tells us)
+                while len(steps := await mq.admin.trace(receipt.id)) < 3:  # noqa: ASYNC110  (no event to wait for)
                     await anyio.sleep(0.05)
             assert [step.what for step in steps] == ["Pub", "SubBefore", "SubAfter"]
             assert (steps[0].topic, steps[0].success, steps[0].host) == (topic, True, receipt.leader)

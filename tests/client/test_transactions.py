@@ -12,7 +12,7 @@ from trimq.errors import BadRequest
 
 
 class Ledger:
-    """What an application writes down about its transactions, and how often it was asked."""
+    """An application's record of its transaction outcomes, and of the checks that it received."""
 
     def __init__(self) -> None:
         self.outcomes: dict[str, trimq.Outcome] = {}
@@ -29,7 +29,7 @@ async def bodies(mq: trimq.Client, topic: str) -> list[str]:
 
 
 async def visible(mq: trimq.Client, topic: str, wanted: list[str]) -> None:
-    """Wait until exactly these are there; the broker is in another thread, so there is no event to wait for."""
+    """Poll until exactly these messages are visible. The broker is in another thread, so there is no event."""
     with anyio.fail_after(10):
         while await bodies(mq, topic) != wanted:  # noqa: ASYNC110
             await anyio.sleep(0.02)
@@ -65,7 +65,7 @@ def test_what_is_undecided_is_decided_by_the_check(backend: str, namesrv: str, f
             async with producer.transaction(trimq.Message(topic=topic, body=b"commit")) as tx:
                 tx.unknown()
             ledger.outcomes[tx.id] = trimq.Outcome.COMMIT
-            with anyio.CancelScope() as scope:  # cancelled in the block: nobody here knows
+            with anyio.CancelScope() as scope:  # cancelled inside the block, so the outcome is unknown
                 async with producer.transaction(trimq.Message(topic=topic, body=b"rollback")) as tx:
                     ledger.outcomes[tx.id] = trimq.Outcome.ROLLBACK
                     scope.cancel()
@@ -90,7 +90,7 @@ def test_another_process_of_the_group_answers_for_one_that_died(backend: str, na
         ):
             tx.unknown()
         ledger.outcomes[tx.id] = trimq.Outcome.COMMIT
-        # This one has never sent anything; the brokers know it all the same.
+        # This producer has never sent anything, but the brokers still send it checks.
         async with trimq.connect(namesrv) as mq, mq.producer(group, check=ledger.check):
             await visible(mq, topic, ["left behind"])
         assert set(ledger.requested) == {"left behind"}

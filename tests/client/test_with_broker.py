@@ -26,12 +26,12 @@ def run(backend: str, body: Callable[[], Awaitable[None]]) -> None:
 
 
 def own_time() -> anyio.CancelScope:
-    """What is done inside has the client's default timeout, not the test's deadline."""
+    """Return a scope in which calls use the client's default timeout instead of the test's deadline."""
     return anyio.CancelScope(shield=True)
 
 
 async def until(condition: Callable[[], bool], seconds: float = 10.0) -> None:
-    """Other tasks make it true; the broker is in another thread, so there is no event to wait for."""
+    """Poll until the condition holds. The broker is in another thread, so there is no event to wait for."""
     with anyio.fail_after(seconds):
         while not condition():  # noqa: ASYNC110
             await anyio.sleep(0.01)
@@ -69,7 +69,7 @@ def test_name_servers_come_from_the_environment_and_one_that_is_dead_is_passed_o
     monkeypatch.setenv("NAMESRV_ADDR", f"{dead};{namesrv}")
 
     async def body() -> None:
-        for _ in range(4):  # the first one is chosen by chance
+        for _ in range(4):  # the first one is chosen at random
             async with trimq.connect() as mq:
                 assert (await mq.send(fresh("t"), b"x")).offset == 0
 
@@ -331,7 +331,7 @@ def test_reading_by_hand(backend: str, namesrv: str, fresh: Names) -> None:
 
 
 async def until_bounds(reader: trimq.PullConsumer, queue: trimq.Queue, end: int) -> None:
-    """Acknowledgement does not wait for dispatch; ends do."""
+    """Wait until the queue ends at `end`. A send is acknowledged before dispatch updates the end."""
     with anyio.fail_after(5):
         while (await reader.bounds(queue))[1] < end:  # noqa: ASYNC110  (the broker is in another thread)
             await anyio.sleep(0.01)
@@ -387,7 +387,7 @@ def test_following_a_topic_sees_what_comes(backend: str, namesrv: str, fresh: Na
 
 @BACKENDS
 def test_following_a_topic_sees_the_queues_that_it_gets_later(backend: str, namesrv: str, fresh: Names) -> None:
-    """As on a new topic, whose queues come group by group: nobody waits for the next look at the route, 30 s later."""
+    """A new topic's queues appear one replica group at a time. The reader must not wait 30 s for a route refresh."""
 
     async def body() -> None:
         topic = fresh("t")
@@ -680,7 +680,7 @@ def test_messages_are_found_tracked_and_consumed_again_on_demand(backend: str, n
                 assert passed is not None
                 with anyio.fail_after(20):
                     while (await mq.admin.track(passed))[0].kind.name != "CONSUMED_BUT_FILTERED":
-                        await mq.send(topic, b"on", tag="a")  # so that the queue of the other one is read on
+                        await mq.send(topic, b"on", tag="a")  # so that the consumer reads past the filtered message
                         await consumer.commit()
             tasks.cancel_scope.cancel()
 

@@ -1,4 +1,4 @@
-"""A topic that is just being created: its queues come group by group, and no route says that more are to come."""
+"""A topic that is being created gains its queues one replica group at a time, and its route may be incomplete."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""All allocation strategies give what RocketMQ's own gave: 210 cases, answered by 5.3.3 (java/Allocations.java).
+"""All queue allocation strategies match RocketMQ 5.3.3's results on 210 cases (java/Allocations.java).
 
-`python -m tests.compat.test_allocations` prints the cases as that program wants them; their answers, one line each, are
-the file's `responses`.
+`python -m tests.compat.test_allocations` prints the cases in that program's input format. Its output, one line per
+case, is stored as the data file's `responses`.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def case(number: int) -> Case:
     name = NAMES[number % len(NAMES)]
     groups = sorted({f"{rng.choice(ROOMS)}@b{rng.randrange(5)}" for _ in range(rng.randrange(1, 6))})
     if name == "MACHINE_ROOM" and rng.random() < 0.3:
-        groups.append("zone")  # without a room: left out
+        groups.append("zone")  # has no machine room, so it is skipped
     queues = sorted(Queue("orders", group, at) for group in groups for at in range(rng.randrange(1, 9)))
     members = sorted(
         {f"{rng.choice(ROOMS)}@10.0.{rng.randrange(9)}.{rng.randrange(99)}" for _ in range(rng.randrange(1, 12))}

@@ -1,4 +1,4 @@
-"""Bodies as Java, C++ and Go write them, and as we write them for all of these."""
+"""Golden bodies: as the Java, C++ and Go clients write them, and as trimq writes them for those clients."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""Frames fixed byte for byte, in the layouts that RocketMQ documents: what we write, and what other clients write.
+"""Golden frames in the layouts that RocketMQ documents, as trimq and other clients write them.
 
-A failure here means that somebody else can no longer read us, or we them. Change an expected value only together with
-`docs/protocol.md`.
+A failure here means that wire compatibility is broken. Change an expected value only together with `docs/protocol.md`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Programs written against 31ddead go on: every public name is there and takes the arguments that it took.
+"""The public API is backward compatible: every released name still exists and accepts the same arguments.
 
-`public_names.txt` has a line for each function, method and property of that version; a class without brackets is got
-from `connect`, never made by a program. Add lines when a version is released; never change one.
-`python -m tests.compat.test_public_names` prints today's.
+`public_names.txt` has a line for each released function, method and property. A class without parentheses is obtained
+through `connect` and never constructed by a program. Add lines when a version is released, and never change one.
+`python -m tests.compat.test_public_names` prints the current list.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ MODULES = ("trimq", "trimq.blocking", "trimq.errors", "trimq.outbox", "trimq.sim
 
 
 def arguments(thing: object) -> str:
-    """`a, b=, *, c=`: names, their order, and which may be left out."""
+    """Return a signature such as `a, b=, *, c=`, which shows the names, their order and which are optional."""
     try:
         found = inspect.signature(thing).parameters.values()  # type: ignore[arg-type]  # TypeError is handled
     except (TypeError, ValueError):
@@ -47,13 +47,13 @@ def public_names() -> Iterator[tuple[str, str]]:
 
 
 def parts(taken: str) -> tuple[list[str], list[str]]:
-    """By place, and by name only."""
+    """Split a signature into its positional and keyword-only parameters."""
     places, _, keywords = taken.partition("*, ")
     return [each for each in places.split(", ") if each], [each for each in keywords.split(", ") if each]
 
 
 def accepts(now: str, before: str) -> bool:
-    """Whatever could be passed can be passed, and nothing new has to be."""
+    """Return whether every call that was valid for `before` is valid for `now`."""
     old, _, old_keywords = before.partition("*, ")
     new, _, new_keywords = now.partition("*, ")
     positional, by_name = (

@@ -1,7 +1,7 @@
-"""SQL92 conditions against the answers of RocketMQ's own filter module: 356 expressions, 32 sets of properties each.
+"""SQL92 filters match the results of RocketMQ's own filter module on 356 expressions, with 32 property sets each.
 
-`sql92.json` was made by `Sql92Reference.java`: conditions written by hand for every rule and every oddity, and random
-ones of the grammar. 18,000 more random ones, with six sets of properties each, agreed when this was written.
+`Sql92Reference.java` generated `sql92.json` from targeted expressions for every rule and quirk, and from random ones
+drawn from the grammar. A one-off run of 18,000 more random expressions, with six property sets each, also agreed.
 """
 
 from __future__ import annotations
@@ -53,6 +53,6 @@ def test_every_expression_gives_rocketmqs_answers() -> None:
     "expression", ["a LIKE 'x%'", "a-b = 5", "a = 5 b = 6", "a = 5)", "a = 0123", "a = 5 and b c", "a = 1 'x'"]
 )
 def test_what_rocketmq_silently_ignores_is_refused_here(expression: str) -> None:
-    """There the text behind `a` counts for nothing, and the consumer waits for messages that never match."""
+    """RocketMQ ignores the text after `a`, so the consumer waits for messages that never match."""
     with pytest.raises(SqlError, match="unexpected"):
         compile_sql(expression)

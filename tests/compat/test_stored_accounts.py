@@ -1,9 +1,9 @@
-"""A store of feature level 2, which holds accounts, opens in every later version: who was let in still is, to the same.
+"""A store of feature level 2 with accounts opens in every later version, with the same logins and rights.
 
     python -m tests.compat.test_stored_accounts
 
-makes another one with today's version, to be kept beside the others when the format has changed. Its log goes on behind
-its last snapshot, and it was copied while the broker ran, as a crash leaves it.
+writes a new data set with the current version. Keep it alongside the others when the format changes. Its log continues
+past its last snapshot, and it was copied from a running broker, as a crash would leave it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ ROOT, SHOP, OLDER = (
     Credentials(*pair.split()) for pair in ("root s3cret-of-root", "shop s3cret-new", "shop s3cret-old")
 )
 GONE, CLOSED, LATE = (Credentials(name, f"s3cret-of-{name}") for name in ("gone", "closed", "late"))
-"""`shop` has two secrets, `gone` was deleted, `closed` is disabled, `late` is younger than the snapshot."""
+"""`shop` has two secrets, `gone` was deleted, `closed` is disabled, and `late` was created after the snapshot."""
 CONFIG = BrokerConfig(
     broker_name="stored", segment_bytes=8 << 20, flush_disk_type=FlushDiskType.SYNC_FLUSH, first_account=ROOT
 )
@@ -49,14 +49,14 @@ CONFIG = BrokerConfig(
 
 @asynccontextmanager
 async def users(store: Path, *accounts: Credentials) -> AsyncIterator[list[User]]:
-    """Of a broker with this store."""
+    """Start a broker on this store and yield a client for each account."""
     async with open_standalone(store, configure=CONFIG) as server, AsyncExitStack() as stack:
         clients = [open_remoting_client(TrioNetwork(), credentials=account) for account in accounts]
         yield [User(await stack.enter_async_context(client), server.broker) for client in clients]
 
 
 async def reported(admin: User) -> dict[str, Any]:
-    """Accounts, rights and the trail, without what changes with each start."""
+    """Return the accounts, rights and audit trail, without the values that change on each start."""
     found: dict[str, Any] = {}
     for code in (Code.AUTH_LIST_USER, Code.AUTH_LIST_ACL, Code.LIST_AUDIT):
         rows = json.loads((await admin.request(code)).body)
@@ -89,7 +89,7 @@ def test_a_stored_account_may_do_what_it_might(archive: Path, tmp_path: Path) ->
 
 @pytest.mark.trio
 async def test_the_file_of_98b72c1_closes_a_replica_until_its_tables_know_the_accounts() -> None:
-    """Its marks say nothing of accounts, and the entry that made them may lie far before what they vouch for."""
+    """That version's marks do not record accounts, and the entry that created them may be far below the marks."""
     access, caught_up = Access({}), trio.Event()
     last = SimpleNamespace(index=9)
     store: Any = SimpleNamespace(
@@ -111,7 +111,7 @@ async def fill(directory: Path, archive: Path) -> None:
     store = directory / "store"
     store.mkdir()
     async with users(store, ROOT, OLDER) as (admin, shop):
-        while (await admin.request(Code.AUTH_LIST_USER)).code:  # noqa: ASYNC110 - nobody wakes us when it is made
+        while (await admin.request(Code.AUTH_LIST_USER)).code:  # noqa: ASYNC110 - no event to wait for
             await trio.sleep(0.1)
         both = policy("Topic:orders", "Pub", "Sub")
         await make(admin, OLDER, both, policy("Group:shop*", "Sub"), policy("Topic:secrets", "All", decision="Deny"))

@@ -2,7 +2,8 @@
 
     python -m tests.compat.test_stored_compaction COMMIT
 
-makes another one. The block of queue 0 is named in its snapshot, that of queue 1 in the log alone.
+writes a new data set. The compacted block of queue 0 is referenced in its snapshot, and that of queue 1 only in the
+log.
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ async def fill(store: Path, archive: Path) -> None:
             await mq.send("plain", "goes", ttl=timedelta(seconds=1))
             messages = [trimq.Message(topic="T", body=b"%d" % n, keys=[key]) for n, key in enumerate("aba")]
             await producer.send_batch(messages, queue=queue)
-            while (await reader.read(queue, 0)).messages[0].offset == 0:  # noqa: ASYNC110 - nobody wakes us
+            while (await reader.read(queue, 0)).messages[0].offset == 0:  # noqa: ASYNC110 - no event to wait for
                 await trio.sleep(0.1)
             with tarfile.open(archive, "w:xz") as packed:
                 packed.add(store, "store")

@@ -1,9 +1,9 @@
-"""A consumer group's progress in lite topics means the same in every later version.
+"""A consumer group's stored progress in lite topics means the same in every later version.
 
     python -m tests.compat.test_stored_lite_topics COMMIT
 
-makes another set of three stores, at feature level 6. Of the lite topic `a`, the group has acknowledged a0 and failed
-a1 once, and a2 waits behind it. It has not subscribed to `b`, whose message waits.
+writes a new set of three stores, at feature level 6. In the lite topic `a`, the group has acknowledged a0 and failed a1
+once, and a2 is queued after it. The group has not subscribed to `b`, whose message is pending.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
     python -m tests.compat.test_stored_logical_queues COMMIT
 
-makes another one. Queue 0 is in its snapshot. Queue 1 came from another group after that, and is in the log alone.
+writes a new data set. Queue 0 is in its snapshot. Queue 1 moved in from another replica group later, and is only in the
+log.
 """
 
 from __future__ import annotations

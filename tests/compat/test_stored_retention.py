@@ -2,7 +2,7 @@
 
     python -m tests.compat.test_stored_retention COMMIT
 
-makes another one with today's version. One purge is in its snapshot, one in the log behind it.
+writes a new data set with the current version. One purge is in its snapshot, and one in the log after it.
 """
 
 from __future__ import annotations

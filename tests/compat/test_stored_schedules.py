@@ -1,8 +1,8 @@
-"""A store with schedules, cuts, priorities and a wildcard subscription opens in every later version.
+"""A store with schedules, savepoints, priorities and a wildcard subscription opens in every later version.
 
     python -m tests.compat.test_stored_schedules COMMIT
 
-makes another one with today's version. One of each is in its snapshot, one in the log behind it.
+writes a new data set with the current version. One of each is in its snapshot, and one in the log after it.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""Subscriptions, their retries and leases, and deletions of topics mean the same in every later version.
+"""Stored subscriptions, their retries and leases, and topic deletions mean the same in every later version.
 
     python -m tests.compat.test_stored_subscriptions COMMIT
 
-makes another set of three stores, at feature level 5. Of the logical topic T, whose queue has moved, the consumer group
-has acknowledged message 0 and rejected 1; 2 is in flight from its retry topic, 3 from T, and 4 is unread. The topic
-`recreated` was deleted with a timer waiting; the group `late` subscribed to its successor, which then got more queues.
+writes a new set of three stores, at feature level 5. In the logical topic T, whose queue has moved, the consumer group
+has acknowledged message 0 and rejected 1. Message 2 is in flight from its retry topic, 3 is in flight from T, and 4 is
+unread. The topic `recreated` was deleted with a timer pending, and the group `late` subscribed to its successor, which
+then gained queues.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""A store of format 2, whose first segments lie in a tier, opens in every later version.
+"""A store of format 2, whose first segments are in a tier, opens in every later version.
 
     python -m tests.compat.test_stored_tier COMMIT
 
-makes another one with today's version, to be kept beside the others when the format has changed.
+writes a new data set with the current version. Keep it alongside the others when the format changes.
 """
 
 from __future__ import annotations

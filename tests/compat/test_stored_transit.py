@@ -1,8 +1,8 @@
-"""Messages that waited for a logical queue when it moved reach its new home in every later version.
+"""Messages that were pending when their logical queue moved reach its new owner in every later version.
 
     python -m tests.compat.test_stored_transit COMMIT
 
-makes another set of three stores. Message 1 is in transit in the old home, message 2 still waits there for its time.
+writes a new set of three stores. Message 1 is in transit at the old owner, and message 2 is not yet due there.
 """
 
 from __future__ import annotations
