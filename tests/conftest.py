@@ -1,4 +1,4 @@
-"""For all tests."""
+"""Settings and hooks shared by all tests."""
 
 import gc
 import os
@@ -7,24 +7,24 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
-# No property has a deadline: on a busy machine anything takes longer than Hypothesis' 200 ms now and then.
+# Disable Hypothesis deadlines, because on a busy machine any example can exceed the default of 200 ms.
 settings.register_profile("trimq", deadline=None)
 settings.load_profile("trimq")
 
-# Commands, also in subprocesses, must not use the saved contexts of whoever runs the tests. No file can have this path.
+# Commands, including those in subprocesses, must not use the developer's saved contexts. This path cannot exist.
 os.environ["TRIMQ_CONTEXTS_FILE"] = str(Path(os.devnull, "contexts.json"))
 os.environ.pop("TRIMQ_CONTEXT", None)
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _short_collections() -> None:
-    """Every simulation begins with a full collection, which need not walk what pytest keeps of earlier files."""
+    """Exclude pytest's objects from earlier files from the full garbage collection that starts every simulation."""
     gc.collect()
     gc.freeze()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Side by side, files whose tests may take longest come first: none is left in the end."""
+    """In a parallel run, start the files with the longest timeouts first, so that none is left running at the end."""
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
     longest: dict[Path, int] = {}

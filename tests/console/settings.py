@@ -22,7 +22,7 @@ LIVE = {
     "fileReservedTime": "Retention: the hours for which messages are kept, consumed or not. Topics can have less",
     "diskMaxUsedSpaceRatio": "Retention: above this disk usage, in percent, expired messages are deleted at any hour",
 }
-"""The reference explains these in the context of their neighbours, which the console shows apart."""
+"""Keys whose text in the reference depends on neighbouring entries, which the console does not show."""
 
 
 def reference() -> dict[str, dict[str, object]]:

@@ -1,4 +1,4 @@
-"""Each page and each action in headless Chromium: at `trimq standalone`, at three nodes, at Apache's brokers."""
+"""Every page and action in headless Chromium, against `trimq standalone`, three nodes, and Apache's brokers."""
 
 # ruff: noqa: TID251  (a blocking program around a browser)
 
@@ -38,7 +38,7 @@ ENTER, ESCAPE = "\ue007", "\ue00c"
 
 @contextmanager
 def visit(home: Path, *command: str) -> Iterator[Visitor]:
-    """At the address that this command prints. No flaw and no error of the browser may be left at the end."""
+    """Open the address that this command prints. On exit, assert that there were no flaws or browser errors."""
     with subprocess.Popen([*TRIMQ, *command, "--port", "0"], stdout=subprocess.PIPE, text=True) as process:
         try:
             checker()
@@ -57,7 +57,7 @@ def visit(home: Path, *command: str) -> Iterator[Visitor]:
 
 @contextmanager
 def shop(namesrv: str) -> Iterator[None]:
-    """An application: `billing` reads orders and gives up on three, `archive` has left, a transaction stays open."""
+    """Run a sample application: `billing` reads orders and rejects three, `archive` has left, a transaction is open."""
 
     async def run(*, task_status) -> None:
         async with trimq.connect(namesrv, trace=True) as mq, trio.open_nursery() as nursery:
@@ -118,7 +118,8 @@ def at_shop(cluster, tmp_path) -> Iterator[Visitor]:
 
 def in_terminal(line: str) -> str:
     done = subprocess.run([*TRIMQ, *shlex.split(line)[1:]], capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0 or "next:" in done.stdout, f"{line}: {done.stderr}"  # the doctor's 1 is a finding
+    # `doctor` exits with 1 for a finding
+    assert done.returncode == 0 or "next:" in done.stdout, f"{line}: {done.stderr}"
     return done.stdout
 
 
@@ -210,7 +211,7 @@ def test_tables_sort_and_page_and_charts_follow_the_traffic(at_shop):
 
 
 def work_with_topics_and_groups(user: Visitor) -> None:
-    """What trimq's brokers and Apache's both can do."""
+    """Exercise the actions that both trimq's and Apache's brokers support."""
     user.go("topics")
     user.press("Create topic")
     user.confirm(name="parcels", queues="3")
@@ -330,7 +331,7 @@ def test_each_action(at_shop, tmp_path):
 
 
 def test_the_successor_of_a_killed_leader_is_shown_with_the_pause(at_shop, cluster):
-    """With -s it prints how long that took, from before the signal to the frame that shows it."""
+    """With -s, prints the time from just before the signal to the frame that shows the new leader."""
     user = at_shop
     leader = "document.querySelector('.group:first-child .role.leads')?.parentNode.textContent"
     for left in reversed(range(10)):

@@ -1,4 +1,4 @@
-"""What replicas tell of their roles, as timelines."""
+"""Election timelines, built from the role changes that replicas report."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from trimq.wire.body.group import ReplicaStatus, RoleChangeRow
 
 
 def status(*changes, pid=7):
-    """`(ago, role, term, leader, ready, silent)`, the oldest first."""
+    """Build a status from `(ago, role, term, leader, ready, silent)` tuples, oldest first."""
     names = ("ago", "role", "term", "leader", "ready", "silent")
     return ReplicaStatus(pid=pid, roles=[RoleChangeRow(**dict(zip(names, each, strict=False))) for each in changes])
 

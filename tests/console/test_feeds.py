@@ -1,4 +1,4 @@
-"""Feeds: read once for all who watch, and the newest reading only for the slow."""
+"""A feed is read once for all watchers, and a slow watcher gets only the newest reading."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The sampler at a simulated cluster: how soon it knows of a new leader."""
+"""How soon the sampler detects a new leader in a simulated cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from trimq.sim import run_simulation
 
 @pytest.mark.parametrize(("fault", "page", "within_s"), [("kill", "else", 0.15), ("freeze", "cluster", 0.65)])
 def test_a_successor_is_known_soon_after_its_election(fault, page, within_s):
-    """A broken connection is news on any page. A frozen leader, whose last word was that it leads, is not believed."""
+    """A broken connection is noticed on any page. A frozen leader's last report that it leads is not trusted."""
 
     async def scenario(sim):
         async with sim.client() as client, trio.open_nursery() as nursery:

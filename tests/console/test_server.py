@@ -34,7 +34,7 @@ async def console(namesrv, **options):
 
 
 class Page:
-    """A browser's side, by hand."""
+    """A minimal client that plays the browser's side."""
 
     def __init__(self, socket):
         self.socket = socket
@@ -60,7 +60,7 @@ class Page:
         return await self.hear(lambda declared: declared.get("id") == number)
 
     async def watch(self, what, until=lambda data: True, /, **arguments):
-        """The first reading that fits."""
+        """Return the first reading that satisfies `until`."""
         number = self.serial + 1
         await self.say(watch=number, what=what, arguments=arguments)
         declared = await self.hear(
@@ -83,7 +83,7 @@ async def open_page(port, **headers):
 
 
 async def invoke(port, request):
-    """The answer to raw bytes, until the server closes."""
+    """Send raw bytes and return the response, reading until the server closes."""
     async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
         with trio.fail_after(30):
             await stream.send_all(request)
@@ -388,7 +388,7 @@ async def test_a_slow_browser_misses_readings_and_holds_nobody_up(broker):
 
 @pytest.fixture
 def guarded(tmp_path):
-    """A broker with accounts: its name server, and their secrets."""
+    """A broker with accounts. Yields its name server address and the accounts' secrets."""
     file = tmp_path / "accounts.toml"
     file.write_text('[shop]\nsend = ["orders"]\n[ops]\nadmin = true\n')
     with BrokerThread() as own:

@@ -46,7 +46,7 @@ PAGES: list[tuple[str, dict[str, str]]] = [
 ]
 VERDICTS = ("cluster", "pulse", "health")
 LOCAL = ("drill",)
-"""The last drill on the console's machine: it says nothing about the cluster."""
+"""Feeds that do not depend on the cluster: the last drill on the console's machine."""
 
 ACTIONS: dict[str, dict[str, str]] = {
     "preview_delete_topic": {"name": "T"},

@@ -1,4 +1,4 @@
-"""The texts of the console: each has its Chinese, each setting is explained, and each command line parses."""
+"""Every console text has a Chinese translation, every setting is explained, and every command line parses."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_each_text_is_there_in_chinese() -> None:
 
 
 def sentences(node: ast.AST) -> list[str]:
-    """The texts in a piece of the doctor's code, with X for what is filled in."""
+    """Return the strings in a node of the doctor's code, with X for each placeholder."""
     match node:
         case ast.Expr(ast.Constant()):
             return []

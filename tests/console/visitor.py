@@ -1,4 +1,4 @@
-"""Somebody at the console in a real browser, who goes by the words on the page."""
+"""Drives the console in a real browser, finding elements by their visible text."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ return [...wide, ...foreign, ...barriers, ...(text.length < 20 || /undefined|NaN
 
 @cache
 def checker() -> str:
-    """The script of axe-core, which checks accessibility. Raises `NotToBeHad`."""
+    """Return the script of axe-core, the accessibility checker. Raises `NotToBeHad`."""
     home = Path(__file__).resolve().parents[2] / ".interop" / "axe"
     script = home / "node_modules/axe-core/axe.min.js"
     if not script.exists() and shutil.which("npm"):
@@ -47,7 +47,7 @@ def checker() -> str:
 
 
 class Visitor:
-    """Each step waits until the page allows it. `flaws` collects what `inspect` finds."""
+    """A console user. Each step waits until the page is ready for it, and `flaws` collects what `inspect` finds."""
 
     def __init__(self, browser: Browser, address: str) -> None:
         self.browser = browser
@@ -99,7 +99,7 @@ class Visitor:
         )
 
     def confirm(self, **fields: str) -> None:
-        """Fill in the dialog, and wait until it has done its work."""
+        """Fill in the dialog, confirm it, and wait until its action completes."""
         self.text("dialog[open]")
         self.fill(**fields)
         refusal = self.run(

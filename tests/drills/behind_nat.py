@@ -1,8 +1,8 @@
 """`python -m tests.drills.behind_nat`: clients that reach a name server and a broker only through mapped ports.
 
-The servers are in one network namespace, the clients in another one, and nothing goes directly between the two. Beside
-them a process passes connections on, as container engines do for published ports. Prints one JSON object: what each
-client sent and received in each case. Exit status 2 where namespaces cannot be had.
+The servers and the clients are in separate network namespaces with no direct route between them. A proxy process
+forwards connections, as container engines do for published ports. Prints one JSON object with what each client sent and
+received in each case. Exits with status 2 if namespaces are unavailable.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ CASES = {
     "other ports, advertised": ({19876: 9876, 20911: 10911}, f"{OUTER_HOST}:20911", 19876),
     "other ports, a single broker": ({20911: 10911}, "", 20911),
 }
-"""Name → mapped ports, the broker's `brokerIP1`, and the port that clients are given."""
+"""The mapped ports, the broker's `brokerIP1` and the port that clients are given, by case name."""
 
 _SERVER = """
 import sys
@@ -87,7 +87,7 @@ with trimq.blocking.connect(sys.argv[1]) as mq:
 
 
 async def _pass_on(nursery: trio.Nursery, port: int, host: str, to: int) -> None:
-    """What arrives at a port here goes to another one there, and back."""
+    """Forward connections from a local port to `host` and port `to`."""
 
     async def copy(source: trio.SocketStream, sink: trio.SocketStream) -> None:
         async for data in source:
@@ -108,7 +108,7 @@ async def _pass_on(nursery: trio.Nursery, port: int, host: str, to: int) -> None
 
 
 def _start(stack: ExitStack, command: list[str]) -> None:
-    """Return when the servers are ready. They end when the stack closes their input."""
+    """Start the servers and wait until they are ready. They exit when the stack closes their input."""
     server = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
     assert server.stdout is not None
     assert server.stdin is not None

@@ -1,8 +1,9 @@
-"""Celery's scheduled tasks under deployments and a failover: `python -m tests.drills.celery_timers`.
+"""Celery's scheduled tasks across worker restarts and a failover: `python -m tests.drills.celery_timers`.
 
-Stores many tasks that are due tomorrow, and some that come due during the drill, of which a tenth is revoked. Then it
-restarts the worker again and again, times an immediate task after each start, and kills the leader halfway. In the end
-each of tomorrow's tasks has to be waiting, once. The others must have run, none early, and no revoked one.
+Stores many tasks that are due tomorrow, and some that come due during the drill, of which a tenth are revoked. It then
+restarts the worker repeatedly, times an immediate task after each start, and kills the leader halfway through. At the
+end, each of tomorrow's tasks must be pending exactly once. The others must have run, except the revoked ones, and none
+early.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ def schedule(app: Celery, etas: dict[str, datetime]) -> None:
 
 
 def time_task(app: Celery, folder: Path, word: str) -> float:
-    """Milliseconds from the send until the task has run, to within the 50 ms at which that is checked."""
+    """Return the milliseconds from sending a task until it has run, polled every 50 ms."""
     began = monotonic()
     app.send_task("note", [word])
     until(lambda: word in notes(folder), 600)
@@ -70,7 +71,7 @@ def drill(cluster: LocalCluster, folder: Path, *, tasks: int, restarts: int) -> 
                     leader = status.query(cluster)[cluster.groups[0]].leader
                     cluster.kill(leader)
                     cluster.start(leader)
-                time_task(app, folder, f"behind{restart}")  # what came due while no worker ran
+                time_task(app, folder, f"behind{restart}")  # clears the backlog from while no worker ran
                 during.append(time_task(app, folder, f"during{restart}"))
 
         with running_worker(url, folder, *OPTIONS):

@@ -1,8 +1,8 @@
-"""How much longer than the bare interpreter commands take, from their start to their end, at a running broker.
+"""Measure how much longer commands take than a bare interpreter, against a running broker.
 
     python -m tests.drills.command_time
 
-Bytecode is compiled first, as an installation has it. Medians of 11 runs, taken in turn.
+Bytecode is compiled first, as in an installation. Results are medians of 11 interleaved runs.
 """
 
 # ruff: noqa: TID251  (it measures real processes by the real clock)

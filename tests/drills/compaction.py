@@ -1,8 +1,8 @@
 """A compacted topic on three real nodes: `python -m tests.drills.compaction --help`.
 
-Keys are updated and deleted, fewer and fewer of them, so that most newest values are older than the log. Under that
-load the leader is killed, and later all nodes. Then one node gets an empty disk, is rebuilt by its peers, and has to
-lead. Prints one line of JSON, and ends with status 1 when a table has a wrong key or a disk has too much.
+A shrinking set of keys is updated and deleted, so that most current values are older than the log. Under that load the
+leader is killed, and later all nodes. Then one node's disk is wiped, and it must be rebuilt by its peers and become the
+leader. Prints one line of JSON, and exits with status 1 if a table has a wrong key or a store is too large.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from trimq.testing.status import query
 TOPIC, GROUP = "TABLE", "broker-a"
 PATIENCE_S = 120.0
 RECORD_BYTES = 250
-"""Beside the value."""
+"""The size of a record, excluding its value."""
 MB = 1e6
 
 
@@ -62,7 +62,7 @@ class Drill:
         await trio.to_thread.run_sync(self.cluster.start, *nodes)
 
     async def rebuild(self) -> None:
-        """As the manual has an operator replace a disk."""
+        """Replace a disk by the procedure in the manual."""
         leader = await self.leader()
         node = next(each for each in self.cluster.nodes if each != leader)
         await trio.to_thread.run_sync(self.cluster.kill, node)
@@ -94,7 +94,7 @@ class Drill:
                 await trio.sleep(0.2)
 
     def disk(self) -> int:
-        """Bytes of the largest store."""
+        """Return the size of the largest store in bytes."""
         sizes = dict.fromkeys(self.cluster.nodes, 0)
         for node in sizes:
             for path in self.cluster.store_path(node, GROUP).rglob("*"):
@@ -125,7 +125,7 @@ async def drill(cluster: LocalCluster, updates: int, keys: int, size: int, rebui
                         while not await _has_gaps(reader, queue):  # noqa: ASYNC110  (another process)
                             await trio.sleep(0.2)
             if rebuild:
-                await trio.sleep(30)  # retention looks every 10 s
+                await trio.sleep(30)  # retention runs every 10 s
             nursery.cancel_scope.cancel()
         began = trio.current_time()
         wrong = await work.wrong_keys()
@@ -138,7 +138,7 @@ async def drill(cluster: LocalCluster, updates: int, keys: int, size: int, rebui
         return figures | {
             "disk_peak_mb": work.peak / MB,
             "disk_bound_mb": bound / MB,
-            # Twice the credit each: what a pass works on, what comes meanwhile, and that again after a failover.
+            # Twice the credit for each of: the pass's input, writes during the pass, and a repeat after a failover.
             "disk_peak_bound_mb": (5 * live + 2 * SEGMENT_BYTES + SNAPSHOT_EVERY_BYTES + 6 * CREDIT_BYTES) / MB,
             "live_mb": live / MB,
             "log_written_mb": segments(cluster, cluster.nodes[0], GROUP)[-1] / MB,

@@ -1,14 +1,14 @@
-"""A good client beside idle, slow, deaf and churning connections: its latency, and what they cost the broker.
+"""Measure how idle, slow, deaf and churning connections affect a good client's latency and the broker's memory.
 
-`python -m tests.drills.connections` starts a name server and a broker on this machine. For each kind a producer sends
-at a steady rate, first alone, then beside connections of that kind, which live in a process of their own:
+`python -m tests.drills.connections` starts a name server and a broker on this machine. For each kind, a producer sends
+at a steady rate, first alone and then alongside connections of that kind, which run in a separate process:
 
-- *idle* ones have sent one request each;
-- *slow* ones send a frame of 1 MiB, a byte a second, and come again when they are closed;
-- *deaf* ones pull a quarter of a MiB again and again, and never read;
-- *churning* ones connect, send a request, and leave with its answer unread.
+- *idle* connections have sent one request each;
+- *slow* connections send a 1 MiB frame at one byte per second, and reconnect when they are closed;
+- *deaf* connections repeatedly pull 256 KiB and never read;
+- *churning* connections connect, send a request, and disconnect without reading the response.
 
-`at` is what the broker's memory grew by, for each connection that was open in the end.
+`at` is the growth of the broker's memory per connection that was open at the end.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from trimq.wire.command import Command, encode
 from trimq.wire.headers.pull import PullFlag, PullHeader
 
 COUNTS = {"idle": 4_000, "slow": 500, "deaf": 50, "churning": 100}
-"""Connections; of the churning ones, new ones each second."""
+"""The number of connections of each kind. For churning, it is new connections per second."""
 AT_ONCE = 50
 TOPIC = "deaf"
 MEGABYTES = 16
@@ -79,7 +79,7 @@ async def deaf(port: int, *, task_status: Here) -> None:
     with suppress(trio.BrokenResourceError):
         async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
             for opaque in range(1_000):
-                if opaque == 30:  # more waits for it than the broker keeps
+                if opaque == 30:  # by now the responses exceed the broker's buffer
                     task_status.started()
                 await stream.send_all(pull(opaque))
                 await trio.sleep(0.1)
@@ -93,7 +93,7 @@ async def leave(port: int) -> None:
 
 
 async def be(kind: str, port: int, count: int) -> None:
-    """The other process: connections of one kind, until it is killed."""
+    """In the child process, maintain connections of one kind until killed."""
     connection_limit()
     async with trio.open_nursery() as nursery:
         if kind != "churning":
@@ -110,7 +110,7 @@ async def be(kind: str, port: int, count: int) -> None:
 
 @asynccontextmanager
 async def rude(kind: str, port: int, count: int) -> AsyncIterator[None]:
-    """Such connections, from when all are there until the block ends."""
+    """Open connections of one kind in a child process, and keep them until the block exits."""
     arguments = ["-m", "tests.drills.connections", "--be", kind, "--port", str(port), "--count", str(count)]
     async with trio.open_nursery() as nursery:
         run = partial(trio.run_process, [sys.executable, *arguments], stdout=subprocess.PIPE)
@@ -123,7 +123,7 @@ async def rude(kind: str, port: int, count: int) -> AsyncIterator[None]:
 
 @dataclass(slots=True)
 class Window:
-    """Round trips of one stretch of time, in ms."""
+    """The round-trip times of one measurement window, in ms."""
 
     times: list[float]
 
@@ -132,7 +132,7 @@ class Window:
 
 
 async def steady(producer: trimq.Producer, rate: int, seconds: float) -> Window:
-    """Send at this rate, whatever the answers take."""
+    """Send at a fixed rate, without waiting for responses."""
     window = Window([])
 
     async def one() -> None:
@@ -149,7 +149,7 @@ async def steady(producer: trimq.Producer, rate: int, seconds: float) -> Window:
 
 
 def connections_at(port: int) -> int:
-    """How many are established, by the kernel's table."""
+    """Return the number of established connections to a port, from the kernel's table."""
     mine = f":{port:04X}"
     rows = Path("/proc/net/tcp").read_text().splitlines()[1:]
     return sum(row.split()[1].endswith(mine) and row.split()[3] == "01" for row in rows)
@@ -158,7 +158,7 @@ def connections_at(port: int) -> int:
 async def measure(
     namesrv: str, pid: int, port: int, kinds: dict[str, int], *, rate: int, seconds: float, rounds: int
 ) -> bool:
-    """Print a line for each kind. True when the good client's p99 never more than doubled."""
+    """Print a line for each kind, and return whether the good client's p99 never more than doubled."""
     calm_enough = True
     print(
         f"{'':10}{'open':>7}{'calm p50':>10}{'p99':>9}{'beside p50':>12}{'p99':>9}{'ratio':>7}{'memory':>10}{'at':>10}"

@@ -1,9 +1,9 @@
 """`python -m tests.drills.containers`: the configuration of `deploy/kubernetes` on hosts whose addresses change.
 
-Each broker has a network namespace, as a pod has, and finds the others by the names that a StatefulSet gives. They
-start before any name server does. Then one comes back at another address, with its disk, and is needed at once; one is
-given another's disk, and is refused. Probes are asked from outside, as the kubelet does. Prints the messages that are
-there in the end. Exit status 2 where namespaces cannot be had.
+Each broker has a network namespace, like a pod, and finds the others by their StatefulSet names. The brokers start
+before any name server. Then one restarts at another address with its own disk and is needed for a quorum at once.
+Another is given the wrong disk and is refused. Probes come from outside, like the kubelet's. Prints the messages stored
+at the end. Exits with status 2 if namespaces are unavailable.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from trimq.testing.namespaces import OUTER_HOST, NamespaceError, Namespaces, ent
 CONFIGURATION = Path(__file__).resolve().parents[2] / "deploy" / "kubernetes"
 PODS = ("trimq-0", "trimq-1", "trimq-2")
 ELSEWHERE = "elsewhere"
-"""Where a pod may be moved to."""
+"""The spare host that a pod can be moved to."""
 
 
 class Pods:
-    """Processes with names of their own in /etc/hosts."""
+    """Processes that have their own names in /etc/hosts."""
 
     def __init__(self, namespaces: Namespaces, directory: Path, stack: ExitStack) -> None:
         self._namespaces, self._directory, self._stack = namespaces, directory, stack

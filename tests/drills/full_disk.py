@@ -1,9 +1,9 @@
-"""Real file systems are filled to the last block under load, and freed: the leader's, a follower's, then all.
+"""Fill real file systems completely under load and free them again: the leader's, a follower's, then all.
 
     python -m tests.drills.full_disk
 
-At last producers themselves fill them, up to the reserve, and a purge frees them. No process is restarted, and all that
-was acknowledged has to be at every node. Needs root and loop devices.
+Finally the producers fill them up to the reserve, and a purge frees them. No process is restarted, and every node must
+hold all acknowledged messages. Needs root and loop devices.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def fill(mount: Path, *, leave: int = 0) -> None:
 
 async def until(holds: Callable[[], object]) -> None:
     with trio.fail_after(240):
-        while not holds():  # noqa: ASYNC110  (other processes tell nobody)
+        while not holds():  # noqa: ASYNC110  (polls other processes)
             await trio.sleep(0.2)
 
 

@@ -1,4 +1,4 @@
-"""The commands that change a replica group, at real processes: what each says, and what the group is afterwards.
+"""Run the commands that change a replica group against real processes, and check their output and effect.
 
 python -m tests.drills.group_commands
 """
@@ -51,7 +51,7 @@ async def walk(cluster: LocalCluster, form: str) -> None:
     await leads("n1", "sync")
     cluster.start("n3")
     await step("group set-strategy broker-a raft", "strategy raft", "strategy raft", soon=True)
-    await trio.sleep(5)  # until all have noted how far the others are
+    await trio.sleep(5)  # until all have recorded each other's progress
     cluster.kill("n1", "n2", "n3")
     shutil.rmtree(store)
     shutil.move(old, store)

@@ -1,9 +1,9 @@
-"""Drills of what is decided later: delayed and timed messages, transactions; with leaders killed meanwhile.
+"""Drills of delayed messages and transactions while leaders are killed.
 
     python -m tests.drills.later delays --levels 10000 --timed 1000 --kills 10
     python -m tests.drills.later transactions --count 5000 --kills 10
 
-Each ends with one JSON line; exit status 1 on a violation. The suite runs both in short (`test_later.py`).
+Each prints one line of JSON, and exits with status 1 on a violation. `test_later.py` runs short versions of both.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ __all__ = ["DELAY_LEVELS", "DELAY_LEVELS_MS", "delays", "small_cluster", "transa
 
 GROUP = "broker-a"
 _LEVELS_S = (1, 1, 2, 2, 3, 3, 4, 4, 5, 5, 6, 7, 8, 9, 10, 11, 12, 14)
-"""Eighteen levels of a drill: it ends in a minute, not in two hours."""
+"""Eighteen short delay levels, so that the drill takes a minute instead of two hours."""
 DELAY_LEVELS = " ".join(f"{seconds}s" for seconds in _LEVELS_S)
 DELAY_LEVELS_MS = [seconds * 1_000 for seconds in _LEVELS_S]
 TROUBLE_MS = 3_000
-"""So long after a kill a message may be late: the group has no leader, and the machine starts a process."""
+"""How long after a kill a message may be late, while the group has no leader and a process is starting."""
 WORKERS = 8
 
 
 def small_cluster(directory: Path) -> AbstractContextManager[LocalCluster]:
-    """One group of three nodes with short delays and an impatient broker."""
+    """Start one replica group on three nodes, with short delay levels and timeouts."""
     return local_cluster(
         directory,
         groups=1,
@@ -59,14 +59,14 @@ def small_cluster(directory: Path) -> AbstractContextManager[LocalCluster]:
 
 
 async def kill_leaders(cluster: LocalCluster, count: int, every_s: float, killed_ms: list[int]) -> None:
-    """Kill the leader, wait for the next one, start the victim again; `count` times."""
+    """Kill the leader, wait for the next one and restart the victim, `count` times."""
     async with open_remoting_client(AnyioNetwork()) as remoting:
         for _ in range(count):
             await trio.sleep(every_s)
             victim = await leader(remoting, cluster)
             killed_ms.append(SystemClock().wall_ms())
             cluster.kill(victim)
-            while await leader(remoting, cluster) == victim:  # noqa: ASYNC110  (processes tell nobody)
+            while await leader(remoting, cluster) == victim:  # noqa: ASYNC110  (polls other processes)
                 await trio.sleep(0.05)
             cluster.start(victim)
             await quiet(remoting, cluster)
@@ -79,7 +79,7 @@ async def leader(remoting: RemotingClient, cluster: LocalCluster) -> str:
 
 
 async def quiet(remoting: RemotingClient, cluster: LocalCluster) -> None:
-    """Until all three replicas are in step again: the next kill must not meet a minority."""
+    """Wait until all three replicas are in sync, so that the next kill leaves a majority."""
     with trio.fail_after(120):
         while True:
             behind = (await observe(remoting, cluster))[GROUP].lag_bytes()
@@ -98,7 +98,7 @@ async def read_all(mq: trimq.Client, topic: str) -> list[trimq.Received]:
 
 @dataclass
 class Delays:
-    """What a drill of delays saw."""
+    """The results of the delays drill."""
 
     sent: int = 0
     unknown: int = 0
@@ -108,7 +108,7 @@ class Delays:
     early: int = 0
     late_ms: list[int] = field(default_factory=list)
     calm_ms: list[int] = field(default_factory=list)
-    """Lateness of those with no kill in the seconds before they were due."""
+    """The lateness of the messages that had no kill in the seconds before they were due."""
 
     @property
     def violations(self) -> int:
@@ -131,7 +131,7 @@ def _figures(values: Sequence[int]) -> dict[str, int]:
 async def delays(
     cluster: LocalCluster, *, levels: int, timed: int, kills: int, span_s: float, rng: random.Random
 ) -> Delays:
-    """Send over all levels and at arbitrary times within `span_s`, kill leaders, read everything back."""
+    """Send at every delay level and at random times within `span_s`, kill leaders, and read everything back."""
     seen, killed_ms = Delays(kills=kills), list[int]()
     topic = "later"
     wanted: list[str] = []
@@ -182,9 +182,9 @@ async def delays(
 
 
 async def due_of_levels(mq: trimq.Client) -> dict[str, int]:
-    """Id to when it was due, of all that waited in a delay level.
+    """Return the due time of each message that was stored with a delay level, by id.
 
-    A level's time begins when the broker took the message, not when it was sent: a failover may lie between.
+    A level's delay starts when the broker stores the message, which a failover may put well after the send.
     """
     found: dict[str, int] = {}
     async with mq.pull() as reader:
@@ -202,7 +202,7 @@ async def due_of_levels(mq: trimq.Client) -> dict[str, int]:
 
 @dataclass
 class Transactions:
-    """What a drill of transactions saw."""
+    """The results of the transactions drill."""
 
     begun: int = 0
     unknown: int = 0
@@ -225,11 +225,11 @@ class Transactions:
 
 
 async def transactions(cluster: LocalCluster, *, count: int, kills: int, rng: random.Random) -> Transactions:
-    """Half messages with commit, rollback and unknown; producers and leaders die; visibility must be as decided."""
+    """Commit, roll back and abandon transactions while producers and leaders die, then check what is visible."""
     seen = Transactions(kills=kills)
     topic, group = "bookings", "bookers"
     ledger: dict[str, trimq.Outcome] = {}
-    """The application's own books. Whoever writes first decides."""
+    """The application's own record of outcomes. The first writer wins."""
 
     async def check(message: trimq.Received) -> trimq.Outcome:
         seen.checks += 1
@@ -254,7 +254,7 @@ async def transactions(cluster: LocalCluster, *, count: int, kills: int, rng: ra
                 else:
                     await tx.rollback()
         except TrimqError:
-            seen.unknown += 1  # begun or not, decided or not: the check knows
+            seen.unknown += 1  # whatever state it is in, the check resolves it
 
     numbers = iter(range(count))
 
@@ -287,7 +287,7 @@ async def transactions(cluster: LocalCluster, *, count: int, kills: int, rng: ra
 
 
 async def _settled(mq: trimq.Client, topic: str, ledger: dict[str, trimq.Outcome]) -> None:
-    """Until nothing changes for some seconds: checks come every second."""
+    """Wait until nothing has changed for a few seconds. Checks come every second."""
     still, before = 0, -1
     with trio.move_on_after(60):
         while still < 4:

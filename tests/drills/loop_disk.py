@@ -1,8 +1,8 @@
-"""A disk whose power can be cut: ext4 on a loop device, shut down without a flush.
+"""A disk that can lose power: ext4 on a loop device, shut down without a flush.
 
-What was synced is there after the next mount, everything else is gone: unsynced appends, files whose directory was not
-synced, renames. `kill -9` proves nothing of the kind, since the page cache survives a process. Needs root and loop
-devices; `available` says whether this machine has them.
+Synced data survives the next mount. Unsynced appends, files whose directory was not synced, and unsynced renames do
+not. `kill -9` cannot test this, because the page cache outlives the process. Needs root and loop devices, which
+`available` checks.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class LoopDisk:
     mount: Path
 
     def cut(self) -> None:
-        """Cut the power now: nothing more reaches the image. Processes that have files open get errors."""
+        """Cut the power, so that no more writes reach the image. Processes with open files get errors."""
         descriptor = os.open(self.mount, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, _FS_IOC_SHUTDOWN, struct.pack("I", _NO_FLUSH))
@@ -37,13 +37,13 @@ class LoopDisk:
             os.close(descriptor)
 
     def restore(self) -> None:
-        """Mount what was synced. Every process that used the disk must be gone."""
+        """Remount the disk with only its synced data. Every process that used it must have exited."""
         _run("umount", str(self.mount))
         _run("mount", "-o", "loop", str(self.image), str(self.mount))
 
 
 def available(scratch: Path) -> str | None:
-    """None when a loop disk can be made here, else why not."""
+    """Return None if a loop disk can be created here, or else the reason why not."""
     if os.geteuid() != 0:
         return "needs root"
     for tool in ("mkfs.ext4", "mount", "umount"):
@@ -60,7 +60,7 @@ def available(scratch: Path) -> str | None:
 
 @contextmanager
 def loop_disk(scratch: Path, *, megabytes: int) -> Iterator[LoopDisk]:
-    """Make, mount, and afterwards unmount and delete a disk of its own."""
+    """Create and mount a disk, and unmount and delete it on exit."""
     scratch.mkdir(parents=True, exist_ok=True)
     image, mount = scratch / "disk.img", scratch / "disk"
     mount.mkdir()

@@ -1,8 +1,7 @@
-"""What the drills of planned work share: steady load with a measure of its pauses, and commands to a running cluster.
+"""Shared code of the maintenance drills: steady load that measures pauses, and commands for a running cluster.
 
-A *pause* is the time between two acknowledgements that follow each other in one group, while a probe leaves every
-5 ms: what a user of that group would notice. A *failed* send is one that ended in an error at our client after all of
-its retries.
+A probe is sent every 5 ms, and a *pause* is the time between two consecutive acknowledgements in one replica group. A
+*failed* send is one for which trimq's client raised an error after all its retries.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ SETTLED_LAG_BYTES = 1 << 20
 
 @dataclass(slots=True)
 class Pauses:
-    """Acknowledgements of one group's probes."""
+    """The acknowledgements of one replica group's probes."""
 
     last: float = 0.0
     longest_s: float = 0.0
@@ -57,7 +56,7 @@ class Pauses:
 
 @dataclass(slots=True)
 class Site:
-    """A cluster under load, and the hands that work on it."""
+    """A cluster under load, with the operator's actions on it."""
 
     cluster: LocalCluster
     client: Client
@@ -66,10 +65,10 @@ class Site:
     pauses: dict[str, Pauses] = field(default_factory=dict)
     topic: str = "maintenance"
     gone: set[str] = field(default_factory=set)
-    """Nodes that left for good: nothing is read through them in the end."""
+    """Nodes that were removed permanently, which the final read skips."""
 
     def longest_ms(self) -> float:
-        """The longest pause in any group since the last call."""
+        """Return the longest pause in any replica group since the last call."""
         found = max(each.longest_s for each in self.pauses.values()) * 1000
         for each in self.pauses.values():
             each.reset()
@@ -84,14 +83,14 @@ class Site:
         await trio.to_thread.run_sync(self.cluster.start, *nodes)
 
     async def wipe(self, node: str) -> None:
-        """The disk of a stopped node is replaced by an empty one."""
+        """Replace a stopped node's disk with an empty one."""
         await trio.to_thread.run_sync(shutil.rmtree, self.cluster.directory / "store" / node)
 
     async def settled(self, nodes: Sequence[str], group: str | None = None) -> None:
-        """Until these nodes answer, have a ready leader among them and lag less than 1 MiB."""
+        """Wait until these nodes respond, include a ready leader, and lag by less than 1 MiB."""
         async with open_remoting_client(AnyioNetwork()) as remoting:
             with trio.fail_after(WAIT_S):
-                while not all(  # noqa: ASYNC110 - other processes wake nobody
+                while not all(  # noqa: ASYNC110 - polls other processes
                     self._is_settled(found, nodes)
                     for name, found in (await status.observe(remoting, self.cluster)).items()
                     if group in (None, name)
@@ -112,14 +111,14 @@ class Site:
         return view.leader
 
     async def leave(self, node: str) -> None:
-        """A removed node is stopped for good."""
+        """Stop a removed node permanently."""
         self.gone.add(node)
         await self.stop(node)
 
     # members
 
     async def add(self, node: str, group: str) -> None:
-        """As `trimq admin group add-replica` and `promote-learner`."""
+        """Add a replica, as `trimq admin group add-replica` and `promote-learner` do."""
         view = await find_group(self.session, group)
         address = self.cluster.client_address(node, group)
         await self._responses(address)
@@ -132,7 +131,7 @@ class Site:
         await change_members(self.session, view, header, WAIT_S)
 
     async def remove_by_command(self, node: str, group: str) -> list[str]:
-        """`trimq admin group remove-replica` as an operator types it; returns the voters that it tells of."""
+        """Run `trimq admin group remove-replica`, and return the voters that it prints."""
         command = ["group", "remove-replica", "-n", self.cluster.namesrv_address, "-g", group, "-r", node, "--json"]
         done = await trio.run_process(
             [sys.executable, "-m", "trimq.cli", "admin", *command],
@@ -146,7 +145,7 @@ class Site:
         return list(declared["voters"])
 
     async def unregistered(self, node: str, group: str) -> None:
-        """Until the name server does not know the node for this group any more."""
+        """Wait until the name server no longer lists the node for this replica group."""
         address = self.cluster.client_address(node, group)
         with trio.fail_after(WAIT_S):
             while address in (await self.session.cluster()).brokerAddrTable[group].brokerAddrs.values():  # noqa: ASYNC110
@@ -169,7 +168,7 @@ class Site:
 
 @asynccontextmanager
 async def open_site(cluster: LocalCluster, results: list[DrillResult]) -> AsyncIterator[Site]:
-    """Load on every group for as long as the block runs; then everything is read back and judged."""
+    """Run load on every replica group during the block, then read everything back and validate it."""
     async with (
         trimq.connect(cluster.namesrv_address, default_timeout=SEND_DEADLINE_S) as client,
         open_session(cluster.namesrv_address) as session,
@@ -188,7 +187,7 @@ async def open_site(cluster: LocalCluster, results: list[DrillResult]) -> AsyncI
                 nursery.start_soon(_probe, prober, site.pauses[group], stop)
             await trio.sleep(0.5)
             site.longest_ms()
-            gc.freeze()  # a walk through all that pytest has loaded stops the probes for longer than a hand-over
+            gc.freeze()  # a collection over all of pytest's objects would stall the probes longer than a transfer
             try:
                 yield site
                 await trio.sleep(0.3)

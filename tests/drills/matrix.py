@@ -1,15 +1,15 @@
-"""Flush × replication × fault: what is promised of acknowledged messages, and what was observed.
+"""The guaranteed and the observed loss of acknowledged messages, for each flush mode, replication mode and fault.
 
-`python -m tests.drills.matrix` runs every cell of the table of faults in docs/guarantees.md. A cell is a master and a
-slave as whole brokers, on disks whose unsynced bytes can be taken away and a network that can be cut. With `--processes
-DIR` the cells that need no power cut (kill -9 of the master; its folder deleted as well) are run again by processes on
-this machine, their slave killed where the link would be cut.
+`python -m tests.drills.matrix` runs every cell of the fault table in docs/guarantees.md. A cell has a master and a
+slave as whole brokers, with simulated disks and network. With `--processes DIR`, the cells that need no power loss
+(kill -9 of the master, with or without deleting its folder) also run on real processes, where the slave is killed
+instead of partitioned.
 
-1. 60 messages while the slave follows, then 20 while the link to it is cut; only code 0 counts as acknowledged.
-2. The fault. Whatever was not synced goes with a power cut, everything with a machine.
-3. What an operator would do: start again what can be started; if nobody leads then, promote the slave (`--force` only
-   where the refusal says that nothing else is left).
-4. Both replicas are read from the beginning: what was acknowledged and is missing was lost; they must be equal.
+1. Send 60 messages while the slave follows, then 20 while it is partitioned. Only code 0 counts as acknowledged.
+2. Inject the fault. A power loss destroys unsynced data, and the loss of a machine destroys all its data.
+3. Recover as an operator would: restart what can be restarted and, if there is still no leader, promote the slave (with
+   `--force` only if the refusal says that there is no alternative).
+4. Read both replicas from the start. They must be equal, and any missing acknowledged message counts as lost.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class Cell:
 
     @property
     def promised(self) -> str:
-        """Of acknowledged messages."""
+        """The guarantee for acknowledged messages."""
         if self.strategy is Strategy.SYNC:
             if self.blow is Blow.BLACKOUT and self.flush is FlushDiskType.ASYNC_FLUSH:
                 return "the last half second may be lost"
@@ -99,7 +99,7 @@ def replicator(cluster: Cluster, number: int) -> RaftReplicator:
 
 
 async def run_cell(cell: Cell) -> Observed:
-    """One cell, on test time."""
+    """Run one cell in virtual time."""
     async with open_master_slave(cell.strategy, slaves=1, flush_disk_type=cell.flush) as cluster:
         acked = await _load(cluster)
         steps = await _strike_and_repair(cluster, cell.blow)
@@ -133,7 +133,7 @@ async def _load(cluster: Cluster) -> list[bytes]:
     async with trio.open_nursery() as nursery:
         for number in range(FOLLOWED, FOLLOWED + CUT_OFF):
             nursery.start_soon(send, number)
-        await trio.sleep(0.01)  # no time for a flush in the background
+        await trio.sleep(0.01)  # too short for a background flush
         nursery.cancel_scope.cancel()
     return acked
 
@@ -162,7 +162,7 @@ async def _strike_and_repair(cluster: Cluster, blow: Blow) -> list[str]:
 
 
 async def run_cell_by_processes(cell: Cell, cluster: LocalCluster) -> Observed:
-    """One cell, on this machine: `cluster` is ready and has a master on n0 and a slave on n1."""
+    """Run one cell on real processes. `cluster` must be ready, with a master on n0 and a slave on n1."""
     (group,) = cluster.groups
     async with trimq.connect(cluster.namesrv_address) as client, open_remoting_client(AnyioNetwork()) as remoting:
         (queue,) = await slaves.make_topic(client, cluster, 1)
@@ -199,7 +199,7 @@ async def _repair_processes(remoting: RemotingClient, cluster: LocalCluster) -> 
 
 
 def table(results: dict[Cell, Observed]) -> str:
-    """Markdown."""
+    """Format the results as a Markdown table."""
     lines = ["| replication | flush | fault | promised | observed |", "|---|---|---|---|---|"]
     lines += [
         f"| {cell.strategy.value} | {cell.flush.value} | {cell.blow.value} | {cell.promised} | {seen} |"

@@ -1,6 +1,6 @@
-"""A live group moves async → sync → raft → sync while producers send: what was lost, and the longest pause.
+"""Switch a replica group from async to sync to raft to sync under load, and measure losses and the longest pause.
 
-`python -m tests.drills.moves DIR` starts a cluster of three nodes and one group of its own, and prints one JSON object.
+`python -m tests.drills.moves DIR` starts its own cluster of three nodes and one group, and prints one JSON object.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ BETWEEN_S = 2.0
 
 
 async def move_under_load(cluster: LocalCluster) -> tuple[DrillResult, dict[str, float]]:
-    """Load, move, read everything back. The verdict and, for each move, its time and the longest pause in ms."""
+    """Switch strategies under load. Return the result and, for each switch, its duration and longest pause in ms."""
     history = DrillHistory()
     figures: dict[str, float] = {}
     (group,) = cluster.groups

@@ -1,7 +1,7 @@
 """Logical queues under load, on three real nodes: `python -m tests.drills.moving_queues --help`.
 
-One producer and an ordered consumer work while a queue moves back and forth; then a group is added, and another one is
-drained and removed. Prints one line of JSON, and ends with status 1 when a message was lost, doubled or swapped.
+A producer and an ordered consumer run while a queue moves back and forth. Then one replica group is added, and another
+is drained and removed. Prints one line of JSON, and exits with status 1 if a message was lost, duplicated or reordered.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Drill:
         self.sending = True
         self.stored_in_removed = 0
         self.longest = 0.0
-        """Between two messages of the moving queue at the consumer."""
+        """The longest gap that the consumer saw between two messages of the moving queue."""
         self._last = 0.0
 
     async def produce(self, rate: int) -> None:
@@ -60,13 +60,13 @@ class Drill:
             self.longest, self._last = max(self.longest, now - (self._last or now)), now
 
     async def stored(self, group: str) -> int:
-        """Messages in the group's physical queues, which it tells Java's tools."""
+        """Return the number of messages in the group's physical queues, as it reports them to Java's tools."""
         invoke = Command(code=RequestCode.GET_TOPIC_STATS_INFO, ext={"topic": TOPIC}, language=LanguageCode.JAVA)
         response = await self.mq.instance.call(group, invoke)
         return sum(each.maxOffset for each in TopicStatsTable.from_json(response.body).offsetTable.values())
 
     async def place(self, owners: dict[int, str]) -> None:
-        """Again and again, as an operator would who meets an election."""
+        """Move the queues, retrying as an operator would during an election."""
         with trio.fail_after(60):
             while True:
                 try:

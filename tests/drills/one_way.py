@@ -1,7 +1,7 @@
-"""`python -m tests.drills.one_way`: two nodes in namespaces send each other datagrams while directions are cut.
+"""`python -m tests.drills.one_way`: two nodes in network namespaces exchange datagrams across one-way partitions.
 
-Prints one JSON object: what arrived at each node, and how a new connection through a cut direction ended. Exit status 2
-where namespaces cannot be had.
+Prints one JSON object with what arrived at each node, and how a new connection in a blocked direction ended. Exits with
+status 2 if namespaces are unavailable.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ except OSError as error:
 
 
 class Peer:
-    """A process in one node's namespace that sends what it is told and tells what it gets."""
+    """A process in one node's namespace that sends datagrams on command and prints those it receives."""
 
     def __init__(self, stack: ExitStack, prefix: list[str]) -> None:
         command = [*prefix, sys.executable, "-c", _PEER]
@@ -69,7 +69,7 @@ class Peer:
         self.until("sent")
 
     def until(self, wanted: str) -> None:
-        """Read on until a line comes. What is lost never comes, so the caller waits only for what must."""
+        """Read until this line arrives. Wait only for lines that cannot be lost."""
         assert self._process.stdout is not None
         while (line := self._process.stdout.readline().strip()) != wanted:
             assert line.startswith("got "), line or "the peer ended"

@@ -36,7 +36,7 @@ MEMORY_CAP = 1024 * MIB
 STALL_MAX_MS = 100
 ROUNDS = 12
 GROWTH_MAX = 32 * MIB
-"""Over the second half of the rounds: the allocator keeps a freed frame or two."""
+"""The growth allowed over the second half of the rounds, since the allocator keeps a freed frame or two."""
 
 
 class Stalls(trio.abc.Instrument):
@@ -52,7 +52,7 @@ class Stalls(trio.abc.Instrument):
 
 
 def serve(arguments: list[str]) -> None:
-    """The other process: `trimq standalone`. Each line on its input gets the longest step since the line before."""
+    """In the child process, run `trimq standalone`. For each input line, print the longest step since the last."""
     import threading
 
     from trimq.cli import main
@@ -73,7 +73,7 @@ def serve(arguments: list[str]) -> None:
 
 
 def remoting_requests() -> Iterator[tuple[str, bool, Command]]:
-    """A name, whether it is for the name server, and the request."""
+    """Yield each request with its name and whether it is for the name server."""
 
     def heartbeat(**fields: object) -> Command:
         return Command(code=Code.HEART_BEAT, body=json.dumps({"clientID": "c", **fields}).encode())

@@ -1,6 +1,6 @@
-"""A process full of pop consumers, to be killed: `python -m tests.drills.pop_worker NAMESRV CONSUMERS INVISIBLE_S`.
+"""A process of pop consumers for tests to kill: `python -m tests.drills.pop_worker NAMESRV CONSUMERS INVISIBLE_S`.
 
-It prints a line for each message: `got BODY`, and `told BODY` once the acknowledgement was answered.
+For each message it prints `got BODY`, and then `told BODY` once the acknowledgement is confirmed.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ async def consume(namesrv: str, invisible_s: float) -> None:
                 if await job.ack():
                     say(f"told {job.body.decode()}")
             except TrimqError:
-                continue  # unknown whether it counted: it may come again
+                continue  # the outcome is unknown, so it may be redelivered
 
 
 def say(line: str) -> None:

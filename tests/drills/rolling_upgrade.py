@@ -1,11 +1,11 @@
-"""`python -m tests.drills.rolling_upgrade OLD_PYTHON`: three nodes change from an older version to this one under load.
+"""`python -m tests.drills.rolling_upgrade OLD_PYTHON`: upgrade three nodes to this version under load.
 
 OLD_PYTHON is the interpreter of an environment with the older version installed. It also runs the application
-(`upgrade_client`), from the first message to the last, with popped, retried, delayed and half messages waiting. Prints
-for each workload what was acknowledged, lost and processed twice, and the longest time without an acknowledgement; exit
-status 1 when a message was lost.
+(`upgrade_client`) throughout, which keeps popped, retried, delayed and half messages pending. For each workload, the
+drill prints the numbers of messages acknowledged, lost and processed twice, and the longest time without an
+acknowledgement. It exits with status 1 if a message was lost.
 
-Run it whenever log entries, peer frames or stored files changed (docs/upgrade.md).
+Run it whenever the format of log entries, peer frames or stored files changes (docs/upgrade.md).
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from trimq.testing.local_cluster import LocalCluster
 from trimq.testing.status import wait_ready
 
 SETTLE_S = 3.0
-"""Under load, before the next node changes."""
+"""Time under load before the next node is upgraded."""
 FINISH_S = 240
-"""For delays, retries and checks after the last send. The n-th check of a transaction can take n intervals of 30 s."""
+"""Time for delays, retries and checks after the last send. A transaction's n-th check can take n intervals of 30 s."""
 
 
 @dataclass
@@ -39,7 +39,7 @@ class MixedCluster(LocalCluster):
     pythons: dict[str, str] = field(default_factory=dict)
 
     def command(self, process: str) -> list[str]:
-        """As for any cluster, with this process's own interpreter, and by the name that every version has."""
+        """Return the usual command, with the process's own interpreter and a module name that every version has."""
         words = [word for word in super().command(process)[1:] if word != "trimq.servers"]
         return [self.pythons.get(process, sys.executable), *words]
 

@@ -1,9 +1,9 @@
-"""What a scrape costs a broker with 10,000 queues, in each of which a consumer group is behind.
+"""Measure the cost of a metrics scrape on a broker with 10,000 queues, in each of which a consumer group lags.
 
     python -m tests.drills.scrape [TOPICS]
 
-Prints the time of each scrape, the broker's processor time for it, and by how much ages are off at most; then the same
-after a restart, when all has to come from the disk.
+Prints the duration of each scrape, the broker's CPU time for it, and the largest error in the reported ages. Then it
+does the same after a restart, when everything must be read from disk.
 """
 
 # ruff: noqa: TID251  (it measures real processes by the real clock)
@@ -30,7 +30,7 @@ QUEUES = 10_000
 
 
 async def fill(namesrv: str, topics: int) -> dict[str, float]:
-    """Returns when each topic's first message was acknowledged."""
+    """Fill the topics, and return the time at which each one's first message was acknowledged."""
     first: dict[str, float] = {}
     async with trimq.connect(namesrv) as mq, mq.producer() as producer, mq.pull("late") as reader:
 

@@ -1,14 +1,14 @@
-"""Master and slaves as processes: what a slave does while the master is down, and what becomes of a given-up tail.
+"""Master-slave drills on real processes: reading from a slave, and truncating an old master's divergent tail.
 
-`python -m tests.drills.slaves reads DIR [--down 130]`: three nodes under `sync`; consumers of our client at a fixed
-pace; the master is killed (kill -9) and stays down for so many seconds. Two members of one group go on through a slave;
-of a second group one member leaves meanwhile and another one takes its place. The master returns. No message may be
-consumed twice or never, and the pause of the consumers is printed.
+`python -m tests.drills.slaves reads DIR [--down 130]` runs three nodes under `sync`, with trimq consumers at a fixed
+rate. The master is killed (kill -9) and stays down for `--down` seconds. Two members of one consumer group continue
+through a slave, while in a second group one member leaves and another replaces it. Then the master returns. Every
+message must be consumed exactly once, and the consumers' pause is printed.
 
-`python -m tests.drills.slaves tail DIR`: a master and a slave, under `sync` and under `async`; the slave is killed,
-the master takes 50 messages more, dies, the slave is made the master and takes others; the old master returns. It is
-read all the while from its first sign of life on: none of the tail may be served; then both logs are compared byte by
-byte.
+`python -m tests.drills.slaves tail DIR` runs a master and a slave, under `sync` and under `async`. The slave is killed,
+and the master accepts 50 more messages and dies. The slave is promoted and accepts different messages. The old master
+returns and is read continuously from its first response on, and it must serve none of its tail. Finally both logs are
+compared byte by byte.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ from trimq.wire.headers.group import PromoteMasterHeader
 TOPIC = "slaves"
 QUEUES = 4
 PACE = 25.0
-"""Messages a second of one consumer."""
+"""Messages per second for one consumer."""
 TAIL = 50
 
 
 async def promote(remoting: RemotingClient, cluster: LocalCluster, node: str, *, force: bool = False) -> str:
-    """Order a node to be the master; "" when it is, else the refusal."""
+    """Promote a node to master. Return "" on success, or else the refusal."""
     (group,) = cluster.groups
     header = PromoteMasterHeader(group=group, node=node, force=force)
     command = Command(code=RequestCode.PROMOTE_MASTER, ext=header.to_ext())
@@ -57,7 +57,7 @@ async def promote(remoting: RemotingClient, cluster: LocalCluster, node: str, *,
 
 
 async def formed(remoting: RemotingClient, cluster: LocalCluster, node: str, *, within_s: float = 120.0) -> None:
-    """Wait until the replica on a node answers and belongs to its group."""
+    """Wait until the replica on a node responds and has joined its group."""
     with trio.fail_after(within_s):
         while True:
             if (await status.observe(remoting, cluster))[cluster.groups[0]].replicas[node]["role"] not in (
@@ -69,7 +69,7 @@ async def formed(remoting: RemotingClient, cluster: LocalCluster, node: str, *, 
 
 
 async def whole(remoting: RemotingClient, cluster: LocalCluster, *, within_s: float = 120.0) -> None:
-    """Wait until a master counts every node in sync."""
+    """Wait until a master reports every node as in sync."""
     with trio.fail_after(within_s):
         while True:
             if len((await status.observe(remoting, cluster))[cluster.groups[0]].in_sync) == len(cluster.nodes):
@@ -78,7 +78,7 @@ async def whole(remoting: RemotingClient, cluster: LocalCluster, *, within_s: fl
 
 
 async def send(client: Client, queue: Queue, bodies: list[bytes]) -> list[bytes]:
-    """Send all at once, in order; returns what was acknowledged in the promise's sense (code 0) within 2 s."""
+    """Send all bodies concurrently and in order. Return those acknowledged with code 0 within 2 s."""
     acked: list[bytes] = []
     async with client.producer("slaves-drill") as producer:
 
@@ -86,7 +86,7 @@ async def send(client: Client, queue: Queue, bodies: list[bytes]) -> list[bytes]
             try:
                 receipt = await producer.send(Message(topic=queue.topic, body=body), queue=queue)
             except (NotStored, SendUnknown):
-                return  # the client knows of our 2 s: it may end a send by its own word before it is cancelled
+                return  # the client sees the 2 s deadline and may fail the send just before it
             if receipt.status is SendStatus.OK:
                 acked.append(body)
 
@@ -99,7 +99,7 @@ async def send(client: Client, queue: Queue, bodies: list[bytes]) -> list[bytes]
 
 
 async def read_through(client: Client, cluster: LocalCluster, node: str, queue: Queue) -> list[bytes]:
-    """Every message of a queue that a node gives."""
+    """Return every message of a queue that a node serves."""
     found: list[bytes] = []
     address = cluster.client_address(node, queue.group)
     async with client.pull() as consumer:
@@ -113,7 +113,7 @@ async def read_through(client: Client, cluster: LocalCluster, node: str, queue: 
 
 
 async def make_topic(client: Client, cluster: LocalCluster, queues: int) -> list[Queue]:
-    """The drill's topic, known to the name server."""
+    """Create the drill's topic and wait until the name server has its route."""
     await client.admin.create_topic(TOPIC, queues=queues, groups=list(cluster.groups))
     return list((await client.admin.route(TOPIC)).write_queues)
 
@@ -123,7 +123,7 @@ async def make_topic(client: Client, cluster: LocalCluster, queues: int) -> list
 
 @dataclass
 class Reads:
-    """What `reads` prints."""
+    """The output of `reads`."""
 
     sent: int = 0
     down_s: float = 0.0
@@ -133,7 +133,7 @@ class Reads:
     """Messages that a consumer group got more than once."""
     never: int = 0
     longest_pause_ms: float = 0.0
-    """Of the pair of consumers, at their pace, from before the kill to the end."""
+    """The longest pause of the two-member group, from before the kill to the end."""
     examples: list[str] = field(default_factory=list)
 
 
@@ -205,19 +205,19 @@ async def serve_reads(cluster: LocalCluster, down_s: float) -> Reads:
 
 @dataclass
 class Tail:
-    """What `tail` prints, per strategy."""
+    """The output of `tail` for one strategy."""
 
     strategy: str
     acked: int
     tail: int
     tail_acked: int
-    """Acknowledged by the old master alone: `async` may, `sync` may not."""
+    """Messages acknowledged by the old master alone, which `async` allows and `sync` does not."""
     lost: int
-    """Acknowledged before the tail and not found."""
+    """Messages acknowledged before the tail that were not found."""
     looks: int
-    """Answers of the old master to readers, from its first one on."""
+    """The number of reads that the old master responded to after its restart."""
     served: int
-    """Messages of the tail in them."""
+    """The number of tail messages in those responses."""
     compared_bytes: int
     reopened: bool
 

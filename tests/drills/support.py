@@ -1,4 +1,4 @@
-"""What the drills on real processes share: quick bulk load, quiet, and the files of a log."""
+"""Helpers for drills on real processes: bulk load, waiting for convergence, and inspecting log files."""
 
 from __future__ import annotations
 
@@ -28,10 +28,10 @@ _MiB = 1 << 20
 async def send_bulk(
     client: Client, queues: Sequence[Queue], history: DrillHistory, *, number: int, megabytes: int
 ) -> None:
-    """Fill the queues with about so many bytes, through one producer."""
+    """Fill the queues with about `megabytes` of messages, through one producer."""
     async with client.producer(f"bulk-{number}", compress_over=_NEVER) as producer:
         sender = DrillProducer(number, producer, queues, history, body_bytes=BULK_BODY_BYTES)
-        await sender.send_one()  # the route is known from here on: sends begun together keep their order
+        await sender.send_one()  # fetch the route first, so that concurrent sends keep their order
         room = trio.Semaphore(_IN_FLIGHT)
 
         async def one() -> None:
@@ -47,12 +47,12 @@ async def send_bulk(
 
 
 async def told_by(remoting: RemotingClient, cluster: LocalCluster, node: str, group: str) -> dict[str, Any]:
-    """What one replica says of itself now."""
+    """Return the status that one replica currently reports."""
     return (await status.observe(remoting, cluster))[group].replicas[node]
 
 
 async def quiet(remoting: RemotingClient, cluster: LocalCluster, group: str, *, within_s: float = 40.0) -> int:
-    """Wait until all replicas hold, have committed and dispatched the same; the position where their logs end."""
+    """Wait until all replicas have stored, committed and dispatched the same log. Return its end position."""
     seen: dict[str, Any] = {}
     with trio.move_on_after(within_s):
         while True:
@@ -69,9 +69,9 @@ async def quiet(remoting: RemotingClient, cluster: LocalCluster, group: str, *, 
 
 
 async def until(condition: Callable[[], bool], what: str, *, within_s: float = 30.0) -> None:
-    """Poll a condition of the outside world."""
+    """Poll until a condition on files or processes holds."""
     with trio.move_on_after(within_s):
-        while not condition():  # noqa: ASYNC110 - files and processes wake nobody
+        while not condition():  # noqa: ASYNC110 - no event to wait for
             await trio.sleep(_POLL_S)
         return
     raise AssertionError(f"not within {within_s:.0f} s: {what}")
@@ -84,14 +84,14 @@ async def read_and_validate(
     history: DrillHistory,
     nodes: Sequence[str] | None = None,
 ) -> DrillResult:
-    """Read every queue through every node (or these) and judge; a second call judges the new readings alone."""
+    """Read every queue through every node, or the given nodes, and validate. Each call checks only its own reads."""
     history.reads.clear()
     await read_everything(client, cluster, queues, history, nodes)
     return validate(history)
 
 
 def segments(cluster: LocalCluster, node: str, group: str) -> list[int]:
-    """Base positions of the segments that a replica holds, oldest first."""
+    """Return the base positions of a replica's segments, oldest first."""
     return sorted(int(path.name) for path in (cluster.store_path(node, group) / "commitlog").glob("[0-9]" * 20))
 
 
@@ -121,7 +121,7 @@ def compare_logs(cluster: LocalCluster, group: str, one: str, other: str, end: i
 
 
 def flip_bit(path: Path, offset: int) -> None:
-    """One bit of a file turned over, as a rotten sector would."""
+    """Flip one bit of a file, to simulate disk corruption."""
     with path.open("r+b") as file:
         file.seek(offset)
         byte = file.read(1)
@@ -131,5 +131,5 @@ def flip_bit(path: Path, offset: int) -> None:
 
 
 def log_lines(cluster: LocalCluster, node: str, *, since: int = 0) -> str:
-    """What a node has logged, from a byte offset on."""
+    """Return a node's log output from byte offset `since`."""
     return cluster.log_path(node).read_bytes()[since:].decode(errors="replace")

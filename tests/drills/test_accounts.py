@@ -1,5 +1,4 @@
-"""Accounts and certificates change under load, on three nodes of real processes; then everything that was said, logged
-and answered is searched for the secrets in use."""
+"""Accounts and certificates change under load on three real nodes, and no output, log or response leaks a secret."""
 
 from __future__ import annotations
 
@@ -41,7 +40,7 @@ SECRETS = {each.secret for each in (ROOT, BROKERS, STAYS, RENEWS, LEAVES, RENEWE
 
 
 class Talkative(LocalCluster):
-    """Its processes log all they can."""
+    """A cluster whose processes log at the most verbose level."""
 
     def command(self, process: str) -> list[str]:
         return [*LocalCluster.command(self, process), "--log-level", "DEBUG"]
@@ -89,7 +88,7 @@ def renew_certificate(directory: Path) -> None:
 
 
 async def change_under_load(cluster: LocalCluster, certificates: Path, responses: list[Command]) -> None:
-    """Each account sends by way of each node, one request after the other on one connection, and asks nothing twice."""
+    """Each account sends through each node, one request at a time on one connection, without retries."""
     context = client_context(f"{certificates}/ca.pem")
     where = [cluster.client_address(node, GROUP) for node in cluster.nodes]
     codes: dict[tuple[Credentials, str], list[int]] = {}
@@ -99,8 +98,8 @@ async def change_under_load(cluster: LocalCluster, certificates: Path, responses
     async def send(account: Credentials, address: str) -> None:
         got = codes.setdefault((account, address), [])
         async with open_remoting_client(AnyioNetwork(), credentials=account, tls=context) as client:
-            while not got and (await User(client, address).send("t", b"x")).code:  # noqa: ASYNC110 - nobody wakes us
-                await trio.sleep(0.02)  # a follower hears of a new account a moment later
+            while not got and (await User(client, address).send("t", b"x")).code:  # noqa: ASYNC110 - no event to wait for
+                await trio.sleep(0.02)  # a follower learns of a new account slightly later
             while True:
                 responses.append(await User(client, address).send("t", b"x"))
                 got.append(responses[-1].code)
@@ -128,7 +127,7 @@ async def change_under_load(cluster: LocalCluster, certificates: Path, responses
     ):
         admin = User(client, where[0])
         await until(lambda: "accounts made" in "".join(map(partial(log_lines, cluster), cluster.nodes)), "an admin")
-        preferred = partial(log_lines, cluster, cluster.nodes[0])  # leads from some moment on, whoever was first
+        preferred = partial(log_lines, cluster, cluster.nodes[0])  # eventually leads, whichever node led first
         await until(lambda: "leader is ready" in preferred(), "the preferred leader", within_s=90)
         for account in (STAYS, RENEWS, LEAVES):
             await make(admin, account, policy("Topic:t", "Pub"))
@@ -159,7 +158,7 @@ async def change_under_load(cluster: LocalCluster, certificates: Path, responses
 
 
 def ask_everything(cluster: LocalCluster) -> tuple[list[str], str]:
-    """What commands and pages say, to an admin and to one with a wrong secret; and a secret that was made meanwhile."""
+    """Return the output of commands and pages, for an admin and for a wrong secret, and a newly generated secret."""
     declared = []
     rotated = CliRunner().invoke(main, ["account", "rotate", "stays", "-n", cluster.namesrv_address])
     fresh = re.findall(r"secret\s+(\w{32})", rotated.output)[0]
@@ -182,7 +181,7 @@ def ask_everything(cluster: LocalCluster) -> tuple[list[str], str]:
 
 
 async def fail_loudly(cluster: LocalCluster, leader: str, responses: list[Command]) -> None:
-    """Requests with secrets that are wrong, or come to a leader whose disk fails under them."""
+    """Send requests that contain secrets and fail, because they are invalid or the leader's disk fails."""
     user = json.dumps({"username": "more", "password": STAYS.secret, "userType": "Normal"}).encode()
     async with open_remoting_client(AnyioNetwork(), credentials=ROOT) as client:
         admin = User(client, cluster.client_address(leader, GROUP))
@@ -191,9 +190,9 @@ async def fail_loudly(cluster: LocalCluster, leader: str, responses: list[Comman
         cluster.faults(leader, InjectedFaults(sync_fails=True))
         with trio.fail_after(60):
             number = 0
-            while "Traceback" not in log_lines(cluster, leader):  # it hears of its trouble a moment later
+            while "Traceback" not in log_lines(cluster, leader):  # the fault takes effect slightly later
                 number += 1
-                with trio.move_on_after(5), suppress(TrimqError):  # a broker without a disk ends its connections
+                with trio.move_on_after(5), suppress(TrimqError):  # a broker whose disk failed closes its connections
                     more = user.replace(b'"more"', b'"more-%d"' % number)
                     responses.append(await admin.request(Code.AUTH_CREATE_USER, {"username": f"more-{number}"}, more))
                 await trio.sleep(0.1)

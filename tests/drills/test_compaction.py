@@ -1,4 +1,4 @@
-"""The drill of compaction, small."""
+"""A small run of the compaction drill."""
 
 from __future__ import annotations
 

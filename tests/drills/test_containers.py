@@ -1,4 +1,4 @@
-"""Pods of a StatefulSet: found by name, in any order, at changing addresses."""
+"""StatefulSet pods find each other by name, in any start order and at changing addresses."""
 
 from __future__ import annotations
 

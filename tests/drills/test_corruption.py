@@ -1,7 +1,7 @@
-"""One flipped bit in a follower's files: found, made good from the peers, and nobody is ever given the rotten bytes.
+"""A flipped bit in a follower's files is detected and repaired from its peers, and corrupt data is never served.
 
-After each case the follower's log files must be equal to the leader's byte by byte. While it is mended it is asked
-what it is, again and again: it must never say that it leads.
+After each case the follower's log files must be byte-identical to the leader's. Its status is polled during the repair,
+and it must never report that it is the leader.
 """
 
 from __future__ import annotations
@@ -44,16 +44,16 @@ HARD_STATE_BLOCKS = 4
 
 @dataclass
 class Patient:
-    """The follower that rots, and what it said of itself meanwhile."""
+    """The corrupted follower, and the statuses that it reported meanwhile."""
 
     cluster: LocalCluster
     node: str
     end: int
-    """Where the log ended, all of it committed, when the bit was flipped."""
+    """The end of the log, all of it committed, when the bit was flipped."""
     roles: list[str] = field(default_factory=list)
 
     def entries(self, base: int) -> list[tuple[int, int]]:
-        """(offset in the file, size) of each entry of a segment, in order."""
+        """Return the file offset and size of each entry in a segment, in order."""
         data = segment_file(self.cluster, self.node, GROUP, base).read_bytes()
         found, at = [], 0
         while at < SEGMENT_BYTES and base + at < self.end:
@@ -122,7 +122,7 @@ CASES: dict[str, tuple[Callable[[Patient], None], bool, str]] = {
     "one copy of the hard state": (rot_one_copy_of_the_hard_state, True, "mended from the other one"),
     "every copy of the hard state": (rot_every_copy_of_the_hard_state, True, "rebuilt from the peers"),
 }
-"""What is flipped, whether the follower is killed (else stopped in good order) before, what its log must say."""
+"""For each case: what to corrupt, whether the follower is killed or stopped cleanly, and the expected log message."""
 
 
 async def watch_roles(remoting: RemotingClient, patient: Patient, *, task_status: trio.TaskStatus[None]) -> None:
@@ -143,7 +143,7 @@ async def one_case(
     name: str,
     rng: random.Random,
 ) -> str:
-    """Stop a follower, rot it, start it, read everything through everybody, compare. Returns the figures."""
+    """Stop, corrupt and restart a follower, then read through every node and compare. Return the measurements."""
     rot, kill, evidence = CASES[name]
     end = await quiet(remoting, cluster, GROUP)
     leader = (await observe(remoting, cluster))[GROUP].leader
@@ -181,7 +181,7 @@ async def leader_rots(
     queues: list[trimq.Queue],
     history: DrillHistory,
 ) -> str:
-    """A bit flips in the running leader's oldest segment, with nothing in its caches: it finds it when it is asked."""
+    """Flip a bit in the running leader's oldest segment, which is not cached, so that it finds it on the next read."""
     await trio.to_thread.run_sync(cluster.stop, *cluster.nodes)
     cluster.start()
     end = await quiet(remoting, cluster, GROUP)

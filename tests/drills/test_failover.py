@@ -1,6 +1,6 @@
-"""Short failover drills on real processes, and consumer offsets through failovers.
+"""Short failover drills on real processes, including consumer offsets across failovers.
 
-A campaign sets TRIMQ_DRILL_ROUNDS for the rounds of each; the suite keeps to a few.
+Set TRIMQ_DRILL_ROUNDS to run more rounds than the suite's default.
 """
 
 from __future__ import annotations
@@ -19,25 +19,25 @@ from trimq.testing.local_cluster import LocalCluster
 
 ROUNDS = os.environ.get("TRIMQ_DRILL_ROUNDS")
 RATE = 600
-"""Messages a second, beside those of the probers: 200 a second in each group."""
+"""Messages per second, in addition to the probes' 200 per second in each replica group."""
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """A drill leaves it up and healed."""
+    """A shared cluster. Each drill leaves it running and healed."""
     with local_cluster(tmp_path_factory.mktemp("plain"), groups=3) as found:
         yield found
 
 
 @pytest.fixture(scope="module")
 def faulty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """Its nodes live in a world that breaks on command."""
+    """A cluster with fault injection enabled."""
     with local_cluster(tmp_path_factory.mktemp("troubled"), groups=3, faulty=True) as found:
         yield found
 
 
 def run_drill(cluster: LocalCluster, fault: Fault, rounds: int, *, websocket: bool = False) -> Drill:
-    """Assert that the cluster holds, and print the figures."""
+    """Run a drill, assert that it passes, and print its measurements."""
     rounds = int(ROUNDS or rounds)
     drill = Drill(
         cluster=cluster,
@@ -60,7 +60,7 @@ def run_drill(cluster: LocalCluster, fault: Fault, rounds: int, *, websocket: bo
 @pytest.mark.slow
 @pytest.mark.timeout(int(ROUNDS or 4) * 90 + 360)
 def test_kills_lose_nothing_and_no_told_consumer_offset_goes_back(cluster: LocalCluster) -> None:
-    """Four consumer groups: one that consumes, three that commit and ask all the time."""
+    """Of four consumer groups, one consumes and three continuously commit and query offsets."""
     reported = run_drill(cluster, Fault.KILL, 4).history.reported_offsets
     groups: dict[str, int] = {}
     for (group, _), responses in reported.items():

@@ -1,7 +1,7 @@
-"""A follower that was away for so long that the leader's retention has removed what it needs: it is given the files.
+"""A follower that needs entries that the leader's retention has deleted is sent the leader's files instead.
 
-The messages that only the removed segments held are gone by the operator's own rule; everything that the leader still
-has must be readable through the follower, and the log files of both must be equal byte by byte.
+Messages in the deleted segments have expired. Everything that the leader still has must be readable through the
+follower, and their log files must be byte-identical.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ async def away_for_too_long(cluster: LocalCluster) -> None:
         compared = compare_logs(cluster, GROUP, away, leader, end)
 
         await same_messages(client, cluster, queues, away, leader)
-        await send_bulk(client, queues, history, number=6, megabytes=1)  # and it goes on by entries
+        await send_bulk(client, queues, history, number=6, megabytes=1)  # then normal replication resumes
         end = await quiet(remoting, cluster, GROUP)
         compare_logs(cluster, GROUP, away, leader, end)
         sent = len(history.sends)
@@ -89,7 +89,7 @@ def _begins_late(cluster: LocalCluster, node: str) -> bool:
 async def same_messages(
     client: trimq.Client, cluster: LocalCluster, queues: list[trimq.Queue], one: str, other: str
 ) -> None:
-    """What one node gives of each queue, from the first offset that both have, the other gives too."""
+    """Check that two nodes serve the same messages in each queue, from the first offset that both have."""
     async with client.pull() as consumer:
         for queue in queues:
             _, end = await consumer.bounds(queue)
@@ -101,7 +101,7 @@ async def same_messages(
                     while offset < end:
                         batch = await consumer.read(queue, offset, max=256, wait=0.5, replica=address)
                         found |= {message.offset: read_body(message.body) for message in batch.messages}
-                        # A replica that does not lead corrects nobody's offset; it does say where its own log begins.
+                        # A follower does not correct offsets, but it does report its own first offset.
                         offset = max(batch.next_offset, batch.first_offset)
                 readings.append(found)
             left, right = readings

@@ -1,4 +1,4 @@
-"""Partitions made by the kernel, each run as a command of its own: it begins again in namespaces, which no test can."""
+"""Kernel-level partitions. Each drill is a subprocess, because it re-executes itself in new namespaces."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def drill(directory: Path, rounds: int) -> list[str]:
 
 
 def left_behind(directory: Path) -> list[str]:
-    """Command lines that still name the folder of a drill."""
+    """Return the command lines of running processes that mention the drill's folder."""
     found: list[str] = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -80,7 +80,7 @@ def test_partitions_by_the_kernel_lose_nothing_or_say_what_is_missing(tmp_path: 
 
 @pytest.fixture
 def interruptible() -> Iterator[None]:
-    """A shell's background jobs ignore Ctrl-C, and so do their children; those of this process do not, meanwhile."""
+    """Restore the SIGINT handler within the block, because a shell's background jobs and their children ignore it."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     yield
     signal.signal(signal.SIGINT, before)
@@ -97,7 +97,7 @@ def test_ctrl_c_in_the_middle_leaves_nothing_behind(tmp_path: Path, interruptibl
         assert running.stderr is not None
         declared = running.stderr.readline()
         before = left_behind(tmp_path)
-        os.killpg(running.pid, signal.SIGINT)  # as a terminal does: to everything in the foreground
+        os.killpg(running.pid, signal.SIGINT)  # to the whole process group, as a terminal does
         declared += running.stderr.read()
     assert b"round 1/6" in declared
     assert b"Traceback" not in declared

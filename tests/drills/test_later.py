@@ -1,4 +1,4 @@
-"""Short drills of what is decided later, on real processes: delays, times, transactions, with leaders killed."""
+"""Short drills of delayed messages and transactions on real processes, while leaders are killed."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Planned work on a real cluster under load: rolling restarts, replaced disks, a group that grows, shrinks and moves.
+"""Maintenance on a real cluster under load: rolling restarts, disk replacement, and growing or moving a group.
 
-Nothing acknowledged may be lost, no send may fail at our client, and the pauses are printed. A campaign sets
-TRIMQ_MAINTENANCE_ROUNDS.
+No acknowledged message may be lost and no send may fail in trimq's client. The pauses are printed. Set
+TRIMQ_MAINTENANCE_ROUNDS to run more rounds.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ def test_three_become_five_and_three_again_and_the_leader_is_removed(tmp_path: P
                 await site.settled(voters, GROUP)
                 assert await site.voters(GROUP) == voters
                 await site.unregistered(leader, GROUP)
-                await trio.sleep(1)  # who was removed still runs: it disturbs nobody
+                await trio.sleep(1)  # the removed node still runs and must not disrupt the group
                 assert await site.leader(GROUP) in voters
                 pauses.append(site.longest_ms())
                 await site.leave(leader)

@@ -1,4 +1,4 @@
-"""A thousand queues over three groups: started, written to, restarted; the times and the memory are printed."""
+"""Start, write to and restart a thousand queues in three replica groups, and print the times and memory use."""
 
 from __future__ import annotations
 

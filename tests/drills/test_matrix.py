@@ -1,4 +1,4 @@
-"""Every cell of flush × replication × fault keeps its promise, and those that may lose are seen to lose."""
+"""Every combination of flush mode, replication and fault keeps its guarantee, and those that may lose data do."""
 
 from __future__ import annotations
 

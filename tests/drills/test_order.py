@@ -1,7 +1,7 @@
-"""Strict order through kills and rebalances: 1 producer, 64 keys, 8 queues, ordered consumers joining and leaving.
+"""Strict ordering across kills and rebalances, with one producer, 64 keys, 8 queues and changing consumers.
 
-Each round a consumer joins or leaves, then the group's leader is killed. Before and after each kill the consumer list
-and the owners of all queue locks are compared. A campaign sets TRIMQ_DRILL_ROUNDS; the suite keeps to a few.
+In each round a consumer joins or leaves, and then the leader is killed. The consumer list and the owners of all queue
+locks are compared before and after each kill. Set TRIMQ_DRILL_ROUNDS to run more rounds.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class Drill:
                 await self._kill(number)
             self._stop.set()
             with trio.move_on_after(60):
-                while self.history.missing(self.sent):  # noqa: ASYNC110  (a history tells nobody)
+                while self.history.missing(self.sent):  # noqa: ASYNC110  (no event to wait for)
                     await trio.sleep(0.1)
             for member in self.members:
                 await member.leave()
@@ -144,10 +144,10 @@ class Drill:
                 await trio.sleep(1 / RATE)
 
     async def _settled(self) -> None:
-        """Every member has its share.
+        """Wait until every member has its share of the queues.
 
-        That every queue has an owner is not enough: who joined last may have taken what one gave up, before the others
-        have heard of it and give up theirs.
+        It is not enough that every queue has an owner. The newest member may have taken one member's queues before the
+        others have been notified and released theirs.
         """
         members = sorted(self.members, key=lambda member: member.name)
         each, more = divmod(QUEUES, len(members))
@@ -158,7 +158,7 @@ class Drill:
                 await trio.sleep(0.05)
 
     async def _owners(self) -> dict[str, list[trimq.Queue]]:
-        """Member → the locks that the broker says are its own; a stranger is asked too and must get none."""
+        """Return the locks that the broker grants to each member, and check that a non-member gets none."""
         owners: dict[str, list[trimq.Queue]] = {}
         everything = sorted(queue for member in self.members for queue in member.queues)
         group = self.cluster.groups[0]

@@ -1,7 +1,7 @@
-"""Pop: 50 consumers on 4 queues, processes of consumers and leaders killed with kill -9.
+"""50 pop consumers on 4 queues, while consumer processes and leaders are killed with kill -9.
 
-Each message is processed at least once, none is invisible for ever, and what was told to be done never comes again.
-A campaign sets TRIMQ_DRILL_ROUNDS; the suite keeps to a few.
+Each message is processed at least once, none stays invisible forever, and none is redelivered after a confirmed
+acknowledgement. Set TRIMQ_DRILL_ROUNDS to run more rounds.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ class Drill:
                 await self._kill_workers(nursery)
                 await self._kill_leader(number)
             self._stop.set()
-            # A killed process may have acknowledged what it could not say any more: so the lag decides, not its lines.
+            # A killed process may have acknowledged messages without printing them, so check the lag instead of its
+            # output.
             with trio.move_on_after(60):
                 while set(self.got) != self.sent or (await mq.admin.lag(GROUP)).messages:  # noqa: ASYNC110
                     await trio.sleep(0.2)
@@ -114,7 +115,7 @@ class Drill:
         for _ in range(2):
             worker = self._workers.pop(self._rng.randrange(len(self._workers)))
             worker.kill()
-            await worker.wait()  # its listener reads what it said to the end
+            await worker.wait()  # let its listener read the rest of its output
             self.killed_processes += 1
             await self._start(nursery)
 

@@ -1,6 +1,6 @@
-"""Cut the power of all three nodes under load: every acknowledged message must be there afterwards.
+"""Every acknowledged message survives a power loss on all three nodes under load.
 
-The same drill with nodes whose fsync does nothing must report losses; a drill that cannot fail proves nothing.
+As a control, the same drill must report losses for nodes whose fsync does nothing.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ DISK_MB = 1200
 LIAR = (
     "import os, runpy, sys\n"
     "os.fsync = os.fdatasync = lambda descriptor: None\n"
-    "sys.modules['broker.store.disk_thread'] = None\n"  # compiled, it would sync past these two
+    "sys.modules['broker.store.disk_thread'] = None\n"  # the compiled module would bypass these patches
     "sys.argv[0] = 'broker'\n"
     "runpy.run_module('broker', run_name='__main__')\n"
 )
 
 
 class LyingCluster(LocalCluster):
-    """Nodes that tell everybody that their bytes are on disk and never put them there."""
+    """A cluster whose nodes report their writes as durable without syncing them."""
 
     def command(self, process: str) -> list[str]:
         command = super().command(process)
@@ -46,10 +46,10 @@ class LyingCluster(LocalCluster):
 
 
 def cut_under_load(kind: type[LocalCluster], scratch: Path, disk: LoopDisk, *, keep_formation: bool) -> DrillResult:
-    """Form a cluster whose stores lie on the disk, load it, cut, restart, read everything through every node.
+    """Start a cluster with its stores on `disk`, cut the power under load, restart, and read through every node.
 
-    `keep_formation` brings the still empty, formed groups to the disk by other means than the nodes' own syncs: then
-    what is missing afterwards are the messages alone. The cluster's own papers (ports, pids, logs) stay off the disk.
+    With `keep_formation`, the newly formed groups are synced to disk externally, so that only messages can be lost. The
+    cluster's own files (ports, pids, logs) are kept on another disk.
     """
     stores = disk.mount / "store"
     stores.mkdir()
@@ -71,14 +71,14 @@ def cut_under_load(kind: type[LocalCluster], scratch: Path, disk: LoopDisk, *, k
                 await trio.sleep(LOAD_S)
                 await trio.to_thread.run_sync(disk.cut)
                 for node in cluster.nodes:
-                    with suppress(ClusterError):  # it may have given up by itself
+                    with suppress(ClusterError):  # it may have exited already
                         cluster.kill(node)
                 nursery.cancel_scope.cancel()
 
     async def produce(client: trimq.Client, number: int, stop: trio.Event) -> None:
         async with client.producer(f"power-{number}") as producer:
             sender = DrillProducer(number, producer, queues, history)
-            await sender.send_one()  # the route is known from here on: sends begun together keep their order
+            await sender.send_one()  # fetch the route first, so that concurrent sends keep their order
             await run_sender(sender, RATE_EACH, stop)
 
     async def read_back(cluster: LocalCluster) -> None:
@@ -96,7 +96,7 @@ def cut_under_load(kind: type[LocalCluster], scratch: Path, disk: LoopDisk, *, k
 
 
 def synced(disk: LoopDisk) -> None:
-    """Everything that is on the mounted disk now will be there after a cut."""
+    """Sync the mounted disk, so that its current contents survive a power loss."""
     subprocess.run(["sync", "-f", str(disk.mount)], check=True)
 
 
@@ -123,7 +123,7 @@ def test_a_power_cut_of_all_nodes_loses_nothing_acknowledged(tmp_path: Path, dis
 @pytest.mark.computes
 @pytest.mark.timeout(540)
 def test_the_drill_catches_nodes_that_lie_about_fsync(tmp_path: Path, disk: LoopDisk) -> None:
-    """The formed groups survive, the messages do not: the drill must count them as lost, not fail to start."""
+    """The formed groups survive but the messages do not. The drill must count them as lost, not fail to start."""
     result = cut_under_load(LyingCluster, tmp_path / "cluster", disk, keep_formation=True)
     print(f"lying fsync: acked {result.acked}, lost {result.lost}")
     assert result.acked > LOAD_S * RATE_EACH

@@ -1,8 +1,8 @@
-"""A leader that is stopped for five seconds under load and then goes on as if nothing had happened.
+"""A leader is suspended for five seconds under load and then resumes.
 
-It believes to lead, its socket buffers hold requests, and nobody told it otherwise. The route must not go back to it,
-it must step down, and whatever it says OK to must be found in every replica. Some senders therefore talk to it alone,
-with requests that a foreign client would send: no sequence, no retry, no leader hints.
+It still considers itself the leader, and its socket buffers hold requests. The route must not return to it, it must
+step down, and every send that it acknowledges must be on every replica. To test this, some senders use only that node
+and behave like third-party clients, with no sequence numbers, retries or leader hints.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ _STUBBORN_NUMBER = 500
 
 @dataclass
 class Watch:
-    """What the name server and the old leader said, in order, without repetitions."""
+    """The successive distinct reports of the name server and of the old leader."""
 
     routes: list[str] = field(default_factory=list)
     roles: list[str] = field(default_factory=list)
@@ -56,7 +56,7 @@ class Watch:
 
 
 async def watch_route(remoting: RemotingClient, cluster: LocalCluster, seen: Watch) -> None:
-    """Which address the name server gives as the group's leader, each 10 ms."""
+    """Record the leader address in the name server's route every 10 ms."""
     while True:
         command = Command(code=RequestCode.GET_ROUTEINFO_BY_TOPIC, ext={"topic": TOPIC})
         response = await remoting.invoke(cluster.namesrv_address, command)
@@ -81,7 +81,7 @@ async def watch_role(remoting: RemotingClient, cluster: LocalCluster, node: str,
 async def send_to_it_alone(
     remoting: RemotingClient, address: str, queue: trimq.Queue, number: int, history: DrillHistory, stop: trio.Event
 ) -> None:
-    """One request after the other to one address, each with a deadline of its own; silence leaves it unknown."""
+    """Send one request at a time to one address, each with its own deadline. A timeout is an unknown outcome."""
     sequence = 0
     while not stop.is_set():
         value = Value(number, sequence)
@@ -120,7 +120,7 @@ async def revive(cluster: LocalCluster) -> None:
         async def produce(number: int) -> None:
             async with client.producer(f"revived-{number}") as producer:
                 sender = DrillProducer(number, producer, queues, history)
-                await sender.send_one()  # the route is known from here on: sends begun together keep their order
+                await sender.send_one()  # fetch the route first, so that concurrent sends keep their order
                 await run_sender(sender, RATE_EACH, stop)
 
         async with trio.open_nursery() as watching:

@@ -1,4 +1,4 @@
-"""By processes: a tail that was given up is served by nobody and gone from the log, byte by byte."""
+"""On real processes, an old master's divergent tail is never served and is removed from its log."""
 
 from __future__ import annotations
 

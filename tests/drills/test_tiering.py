@@ -1,4 +1,4 @@
-"""The drill of tiering in small, with a folder; then a backup of what lies there."""
+"""A small run of the tiering drill with a folder as the tier, followed by a backup of the tiered messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Consumers that ask by WebSocket and never read, at a real broker: its memory stays bounded, others do not notice."""
+"""WebSocket consumers that pull but never read do not exhaust a real broker's memory or affect other clients."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ DEAF = 6
 PULLS = 2_000
 MEGABYTES = 16
 BOUND_BYTES = 8 << 20
-"""Of answers that wait for one client, nothing more is read from it (Limits.queued_high_bytes)."""
+"""With this many response bytes queued for a client, the broker stops reading from it (Limits.queued_high_bytes)."""
 
 
 def resident_bytes(pid: int) -> int:
@@ -34,7 +34,7 @@ def resident_bytes(pid: int) -> int:
 
 
 async def ask_and_never_read(port: int, queue: trimq.Queue, requested: list[int]) -> None:
-    """Pull the same quarter of a MiB again and again."""
+    """Pull the same 256 KiB repeatedly without reading."""
     ws = WSConnection(ConnectionType.CLIENT)
     header = PullHeader(
         consumer_group="deaf",
@@ -55,7 +55,7 @@ async def ask_and_never_read(port: int, queue: trimq.Queue, requested: list[int]
             await stream.send_all(ws.send(BytesMessage(data=frame)))
             requested[0] += 1
             if opaque % 16 == 15:
-                await trio.sleep(0.02)  # so that the broker sees some, and not all, at once
+                await trio.sleep(0.02)  # so that the broker reads only some of them in each pass
         await trio.sleep_forever()
 
 
@@ -86,7 +86,7 @@ def test_consumers_that_never_read_do_not_fill_the_brokers_memory(tmp_path: Path
                 wanted = requested[0] * (256 << 10)
                 print(f"asked for {wanted >> 20:,} MiB and never read; the broker grew by {grown >> 20} MiB")
                 assert wanted > 4 * DEAF * BOUND_BYTES, "enough was asked for to prove something"
-                # Twice: answers of one pass come on top, and what Python's allocator keeps.
+                # Allow twice the bound, for the responses of one pass and the memory that Python's allocator retains.
                 assert grown < 2 * DEAF * BOUND_BYTES
 
         trio.run(main)

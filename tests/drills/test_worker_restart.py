@@ -1,9 +1,8 @@
-"""Everything restarts while workers are away, with default settings: what they are owed is there when they come back.
+"""With default settings, workers receive their pending messages after the whole cluster restarts in their absence.
 
-Left behind are messages that were popped and not acknowledged, messages sent for later to groups that had only waited,
-messages that failed and wait for their next attempt, and undecided transactions. All processes are killed with kill -9,
-started, stopped and started once more before anybody reads on: the second time the brokers go on from a snapshot, and
-have none of the old index in memory.
+The pending work is unacknowledged pops, delayed messages for groups that have only polled, failed messages awaiting a
+retry, and undecided transactions. All processes are killed with kill -9, started, stopped and started again before any
+consumer returns. The second start is from a snapshot, with none of the old index in memory.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.computes, pytest.mark.trio]
 POPPED, DELAYED, FAILED, UNDECIDED = 200, 200, 200, 50
 DELAY = timedelta(seconds=20)
 DONE_WITHIN_S = 120.0
-"""A transaction is asked about each 30 s, a message that failed comes again after 10 s."""
+"""Transactions are checked every 30 s, and a failed message is redelivered after 10 s."""
 
 
 class Server(Protocol):
@@ -87,7 +86,7 @@ def running(server: Server) -> Iterator[None]:
 
 
 async def created(mq: trimq.Client, topic: str) -> None:
-    """As soon as the broker answers."""
+    """Create the topic as soon as the broker responds."""
     with trio.fail_after(120):
         while True:
             try:
@@ -139,7 +138,7 @@ async def decide(message: trimq.Received) -> trimq.Outcome:
 
 
 async def collect(mq: trimq.Client) -> dict[str, int]:
-    """How much each group gets, with default settings."""
+    """Return the number of messages that each group receives with default settings."""
     got: dict[str, set[bytes]] = {}
 
     async def consume(group: str, topic: str, count: int, *, pop: bool) -> None:
@@ -171,7 +170,7 @@ async def test_work_is_there_after_everything_restarted(kind: type[Standalone | 
     with block_of_ports() as base_port, running(server := kind(tmp_path / "server", base_port)):
         async with trimq.connect(server.address) as mq:
             await leave_work(mq)
-        await trio.sleep(5)  # what was popped comes back while nobody is there
+        await trio.sleep(5)  # the leases expire while no consumer is connected
         for how in (signal.SIGKILL, signal.SIGTERM):
             server.end(how)
             server.start()

@@ -1,8 +1,8 @@
-"""Three nodes take more than their disks hold, and give all of it back; the leader is killed during each half.
+"""Write more data to three nodes than their disks hold and read it all back, killing the leader in each phase.
 
     python -m tests.drills.tiering [--mebibytes 10240] [--disk 1024] [KEY=VALUE ...]
 
-Each store lies on a file system of `--disk` MiB, which needs root and loop devices. The tier is a temporary folder,
+Each store is on a file system of `--disk` MiB, which needs root and loop devices. The tier is a temporary folder,
 unless the keys name a bucket.
 """
 
@@ -39,7 +39,7 @@ async def kill_leader(cluster: LocalCluster, mq: trimq.Client) -> None:
 
 
 async def drill(cluster: LocalCluster, count: int) -> str:
-    """Messages of 1 MiB, which have to come back once, in order and unchanged."""
+    """Send messages of 1 MiB, and check that they are read back once, in order and unchanged."""
     begun, fullest, refused, read = trio.current_time(), 0, 0, 0
     stores = [cluster.store_path(node, GROUP) for node in NODES]
     async with trimq.connect(cluster.namesrv_address) as mq:

@@ -1,8 +1,8 @@
 """The application of `rolling_upgrade`: `python -I upgrade_client.py NAMESRV FOLDER`, run by the older version.
 
-Each workload has a topic of its name. It appends what was acknowledged to `NAME.sent` and what was processed to
-`NAME.processed`, and keeps messages waiting in the broker while the nodes change. It stops sending when the file
-`upgraded` appears. Only what every release offers is used here.
+Each workload uses a topic with its own name. It appends acknowledged messages to `NAME.sent` and processed ones to
+`NAME.processed`, and keeps messages pending in the broker while the nodes are upgraded. It stops sending when the file
+`upgraded` appears. This file may use only the API that every release has.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import trimq
 from trimq.errors import TrimqError
 
 PAUSE_S = 0.02
-"""Between two sends of the workloads other than `ordered`, which sends as fast as it can."""
+"""The pause between two sends, except for `ordered`, which sends as fast as it can."""
 
 
 class Workload:
@@ -115,7 +115,7 @@ class Popped(Workload):
             confirmed = await job.ack()
         except TrimqError:
             confirmed = False
-        # A leader that follows the one which committed an acknowledgement refuses its retry, though it has counted.
+        # After a failover, the new leader refuses the retry of an acknowledgement that the old one committed.
         if not confirmed:
             print(f"acknowledgement of popped message {int(job.body)} not confirmed", flush=True)
         self.processed(job)

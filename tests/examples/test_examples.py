@@ -1,10 +1,10 @@
 """Every program in `examples/` runs, as a user would run it, against a three-node cluster of real processes.
 
-New files are found by themselves. An example takes the name server's address as its only argument, or from NAMESRV_ADDR
-(here every other one is given it that way), and ends by itself
-within a minute with exit status 0, without a traceback (what the library logs is allowed). What its docstring shows
-indented under a line `Prints:` has to come out in that order (other lines may stand between; `...` stands for
-anything), also when somebody runs it again on the same cluster:
+New files are discovered automatically. An example takes the name server's address as its only argument or from
+NAMESRV_ADDR, and the test alternates between the two. It must exit with status 0 within a minute and without a
+traceback, although library log output is allowed. The lines indented under `Prints:` in its docstring must appear in
+that order, including on a second run against the same cluster. Other lines may come between them, and `...` matches
+anything:
 
     \"\"\"Send one order and bill it.
 
@@ -46,7 +46,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def wait_settled(cluster: LocalCluster) -> None:
-    """Until every group is led by the node that it prefers: a new cluster hands leadership over in its first second."""
+    """Wait until every replica group has its preferred leader. A new cluster transfers leadership in its first second."""
     deadline = time.monotonic() + 30  # noqa: TID251 - real processes
     while True:
         leaders = [group.leader for group in query(cluster).values()]
@@ -57,7 +57,7 @@ def wait_settled(cluster: LocalCluster) -> None:
 
 
 def prints(program: str) -> list[str]:
-    """The lines that a program's docstring promises."""
+    """Return the expected output lines from a program's docstring."""
     text = ast.get_docstring(ast.parse(program)) or ""
     _, _, promised = text.partition("\nPrints:\n")
     lines: list[str] = []
@@ -70,7 +70,7 @@ def prints(program: str) -> list[str]:
 
 
 def missing(promised: list[str], printed: str) -> str | None:
-    """The first promised line that does not come in its turn; None when all do."""
+    """Return the first expected line that does not appear in order, or None if all do."""
     lines = iter(printed.splitlines())
     for wanted in promised:
         pattern = re.compile(".*".join(map(re.escape, wanted.split("..."))))
@@ -84,7 +84,7 @@ NAMES_A_TOPIC = {"create_topic", "find", "iterate", "pop", "queues", "request", 
 
 
 def topics(program: str) -> set[str]:
-    """The topics that a program uses, as far as they are written down: in a call, or in a name for them."""
+    """Return the topics that a program names literally, in a call or in a constant."""
     found: set[str] = set()
     for node in ast.walk(ast.parse(program)):
         match node:
@@ -108,7 +108,7 @@ def is_topic(name: str) -> bool:
 
 
 def strings(value: ast.expr) -> set[str]:
-    """A literal's strings; of a dictionary its keys (`subscribe({topic: filter})`)."""
+    """Return the strings of a literal, or the keys of a dictionary (`subscribe({topic: filter})`)."""
     match value:
         case ast.Constant(value=str(text)):
             return {text}
@@ -132,7 +132,7 @@ mq.send(A_TOPIC, "body")
 
 
 def test_no_two_examples_use_the_same_topic() -> None:
-    """They run one after another on one cluster: with a topic in common, one would read what another has sent."""
+    """They all run on one cluster, so with a shared topic one example would read another's messages."""
     users: dict[str, list[str]] = {}
     for path in EXAMPLES:
         found = topics(path.read_text())

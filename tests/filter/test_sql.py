@@ -1,4 +1,4 @@
-"""SQL92: errors that say where, bounded cost, and the way from property bytes to an answer."""
+"""SQL92 filters: error positions, cost limits, and evaluation on encoded properties."""
 
 from __future__ import annotations
 

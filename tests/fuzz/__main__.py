@@ -1,11 +1,11 @@
-"""`python -m tests.fuzz`: damaged input for every parser that takes bytes from outside.
+"""`python -m tests.fuzz`: fuzz every parser of external input.
 
     python -m tests.fuzz --cases 10000000                   all parsers, each with its share
-    python -m tests.fuzz --parser records --cases 200000    one
-    python -m tests.fuzz --parser records --seed 17 --cases 1000     what a finding prints, to see it again
+    python -m tests.fuzz --parser records --cases 200000    one parser
+    python -m tests.fuzz --parser records --seed 17 --cases 1000     reproduce a finding
 
-A parser returns a value or raises the error that it documents. Anything else is printed, and makes the exit status 1.
-Cases come in blocks of 1,000, each with a seed of its own, so that a finding late in a long run is repeated at once.
+A parser must return a value or raise its documented error. Anything else is printed and makes the exit status 1. Cases
+come in blocks of 1,000 with separate seeds, so that a finding late in a long run can be reproduced quickly.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ from tests.fuzz.parsers import PARSERS, Parser
 
 BLOCK = 1_000
 SHOWN_MAX = 5
-"""Findings of one parser that are printed."""
+"""The maximum number of findings printed per parser."""
 
 
 @dataclass
 class Result:
-    """What became of the cases of one parser."""
+    """The results for one parser."""
 
     read: int = 0
     refused: int = 0
     findings: dict[str, str] = field(default_factory=dict)
-    """By where it was raised, the first case each."""
+    """The first failing case for each location that raised."""
     seconds: float = 0.0
     slowest_s: float = 0.0
-    """CPU time of the dearest block."""
+    """CPU time of the slowest block."""
 
     @property
     def cases(self) -> int:
@@ -48,7 +48,7 @@ class Result:
 
 
 def run_parser(name: str, parser: Parser, cases: int, seed: int) -> Result:
-    """Run so many cases, rounded up to whole blocks from 1,000 on."""
+    """Run `cases` cases. More than 1,000 are rounded up to whole blocks."""
     mutation, result = Mutation(parser.samples, parser.words), Result()
     blocks = max(1, round(cases / BLOCK))
     for number in range(seed, seed + blocks):
@@ -83,7 +83,7 @@ def _run_block(name: str, parser: Parser, mutation: Mutation, seed: int, cases: 
 
 
 def shares(cases: int) -> Iterator[tuple[str, Parser, int]]:
-    """Each parser with its part of so many cases."""
+    """Yield each parser with its share of `cases`."""
     total = sum(parser.share for parser in PARSERS.values())
     for name, parser in PARSERS.items():
         yield name, parser, max(1, -(-cases * parser.share // total))
@@ -102,11 +102,11 @@ def main() -> int:
 
 
 async def _report(chosen: list[tuple[str, Parser, int]], seed: int) -> int:
-    """Within Trio, since some parsers belong to a connection and ask for its clock."""
+    """Run and report under Trio, because some parsers belong to a connection and use Trio's clock."""
     cases = findings = 0
     print(f"{'parser':22}{'cases':>10}{'read':>10}{'refused':>10}{'us each':>9}{'at most':>9}  findings")
     for name, parser, share in chosen:
-        print(f"{name:22}", end="", flush=True)  # the name stands there if compiled code ends the process
+        print(f"{name:22}", end="", flush=True)  # print the name first, in case compiled code crashes
         found = run_parser(name, parser, share, seed)
         each, most = found.seconds / found.cases * 1e6, found.slowest_s / min(share, BLOCK) * 1e6
         row = f"{found.cases:>10,}{found.read:>10,}{found.refused:>10,}{each:>9.1f}{most:>9.1f}"

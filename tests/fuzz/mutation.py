@@ -1,7 +1,7 @@
-"""Bytes that are nearly right: samples with a few changes, drawn from a seed.
+"""Generates nearly valid input by mutating samples, from a seed.
 
-A case has to cost less than the parser that reads it, so it is made of few draws, and words are found only once per
-sample. Most parsers refuse what is no longer JSON or CBOR at all; hence whole words are exchanged as well as bytes.
+Generating a case must cost less than parsing it, so it uses few random draws, and each sample is split into words only
+once. Most parsers reject invalid JSON or CBOR early, so whole words are replaced as well as bytes.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ WORDS = (
     *(b"\0", b"\x01", b"\x02", b" ", b"\n", b"=", b"%", b"*", b"\\", b"\xef\xbb\xbf", b"\xe2\x80\xa8"),
     *(b"\0\0\0\0", b"\x7f\xff\xff\xff", b"\x80\0\0\0", b"\xff\xff\xff\xff", b"\0\0\0\x04", b"\xff" * 8),
 )
-"""What parsers trip over: the ends of number ranges, values of another type, separators."""
+"""Values that often break parsers: numeric limits, values of the wrong type, and separators."""
 
 _WORD = re.compile(rb'"[^"]*"|[\w.+-]+')
 _RANDOM_MAX = 80
@@ -32,7 +32,7 @@ class Mutation:
         self._words = (*words, *words, *WORDS)
 
     def draw(self, random: Random) -> bytes:
-        """The next case."""
+        """Return the next case."""
         draw = random.random
         samples, words = self._samples, self._words
         data, spans = samples[int(draw() * len(samples))]

@@ -1,7 +1,7 @@
-"""Every parser of bytes and texts that come from outside, each with samples that it takes and the errors it may raise.
+"""Every parser of external bytes or text, with valid samples and the errors that it may raise.
 
-A parser is called as the product calls it. What is read must also be usable: where the next step in the product would
-fail on it (a filter that is evaluated, control bytes that are taken out of an entry), that step belongs to the case.
+Each parser is called as trimq calls it. Its result must also be usable, so a case includes the next step where that
+could fail, such as evaluating a filter or extracting an entry's control bytes.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from wsproto.connection import Connection
 from wsproto.events import AcceptConnection, BytesMessage, Ping, Request
 
 import broker.config
-import broker.server.routes  # all headers of requests are known then
+import broker.server.routes  # registers all request headers
 import namesrv.config
 from broker.auth.plain_acl import read_plain_acl
 from broker.features.admin.http_status import StatusPage, alive
@@ -93,26 +93,26 @@ __all__ = ["PARSERS", "Parser"]
 
 @dataclass(frozen=True)
 class Parser:
-    """`read` returns whatever it made of a case, or raises one of `refusals`."""
+    """A parser under test. `read` must return a value or raise one of `refusals`."""
 
     read: Callable[[bytes], object]
     refusals: tuple[type[Exception], ...]
     samples: Sequence[bytes]
     words: Sequence[bytes] = ()
     share: int = 10
-    """Of all cases: less for what is slow."""
+    """Its relative share of all cases, which is lower for slow parsers."""
 
 
 def text(data: bytes) -> str:
-    """As text arrives behind a decoder."""
+    """Decode bytes to text as the protocol's decoder would."""
     return data.decode("utf-8", "replace")
 
 
-# --- requests, answers and their bodies
+# --- requests, responses and their bodies
 
 
 def _example(kind: Any, depth: int = 0) -> Any:
-    """A JSON value that msgspec takes for this type."""
+    """Return a JSON value that msgspec accepts for this type."""
     match kind:
         case msgspec.inspect.StructType():
             return {each.encode_name: _example(each.type, depth + 1) for each in kind.fields} if depth < 6 else {}
@@ -145,7 +145,7 @@ def _all(base: type) -> list[Any]:
 
 
 def _numbered(kinds: Sequence[Any]) -> list[bytes]:
-    """An example of each, behind its number."""
+    """Return an example of each type, prefixed with the type's index."""
     return [
         number.to_bytes(2) + msgspec.json.encode(_example(msgspec.inspect.type_info(kind)))
         for number, kind in enumerate(kinds)
@@ -226,7 +226,7 @@ _DECODERS: Mapping[int, Callable[[bytes], object]] = {
 
 
 def _frames() -> list[bytes]:
-    """Requests in all three forms, signed and not, without their length words."""
+    """Return requests in all three header forms, signed and unsigned, without their length prefixes."""
     found = []
     for code, ext in ((310, SEND), (320, SEND), (11, PULL), (15, PULL), (200050, PULL), (34, {})):
         for serialize in SerializeType:
@@ -244,7 +244,7 @@ FRAMES = _frames()
 
 
 def _stream(data: bytes) -> object:
-    """In two reads, as a connection brings it."""
+    """Decode the data in two reads, as a connection might deliver it."""
     decoder = FrameDecoder()
     half = len(data) // 2
     return decoder.feed(data[:half]) + decoder.feed(data[half:])
@@ -257,7 +257,7 @@ def _request(frame: bytes) -> object:
 
 
 def _plain_send(frame: bytes) -> object:
-    """What the compiled reader of sends takes, the one in Python has to take for the same."""
+    """Check that the Python decoder agrees on any send that the compiled one accepts."""
     run = SendRun([frame], 0, 1, 4 << 20)
     if not run.count:
         return None
@@ -270,7 +270,7 @@ def _plain_send(frame: bytes) -> object:
 
 
 def _login(frame: bytes) -> object:
-    """What the compiled reader of signed requests takes, the long way has to find in them, too."""
+    """Check that the Python decoder agrees on any signed request that the compiled one accepts."""
     found = read_signed(frame)
     if found is not None:
         command = decode_command(frame)
@@ -280,7 +280,7 @@ def _login(frame: bytes) -> object:
 
 
 def _registration(data: bytes) -> object:
-    """The pieces inside of a compressed registration; damaged outside it fails its checksum."""
+    """Fuzz the contents of a compressed registration. Mutating the compressed bytes would only fail the checksum."""
     header = RegisterBrokerHeader(
         broker_name="b", broker_addr="10.0.0.1:1", cluster_name="c", ha_server_addr="", broker_id=0, compressed=True
     )
@@ -320,7 +320,7 @@ RECORDS = [
 
 
 def _records(data: bytes) -> object:
-    """The compiled walk and the one in Python find the same."""
+    """Check that the compiled and the Python record iterators agree."""
     unpack_records(data, check_body=False)
     properties_of(data)
     found = columns_of(data, len)
@@ -329,7 +329,7 @@ def _records(data: bytes) -> object:
 
 
 def _messages(data: bytes) -> object:
-    """With a checksum that fits, so that the body is looked at."""
+    """Fix up the checksum first, so that the body is parsed."""
     if len(data) >= 88:
         size = int.from_bytes(data[84:88])
         data = data[:8] + body_crc(data[88 : 88 + size]).to_bytes(4) + data[12:]
@@ -337,7 +337,7 @@ def _messages(data: bytes) -> object:
 
 
 def _expanded(data: bytes) -> object:
-    """The first byte names the method."""
+    """The first byte selects the compression method."""
     body = compression.decompress(data[1:], 1 | (data[0] % 5 if data else 0) << 8, 4096)
     assert len(body) <= 4096
     return body
@@ -362,11 +362,11 @@ _FIELDS: Sequence[tuple[Callable[[str], object], type[Exception], bytes]] = (
     (parse_tags, FilterError, b"A || B"),
     (properties.parse, BadRequest, b"TAGS\x01A\x02KEYS\x01k1 k2\x02"),
 )
-"""Texts within fields, each with its own error."""
+"""Parsers of the text within fields, each with its own error."""
 
 
 def _field(data: bytes) -> object:
-    """The first byte says which."""
+    """The first byte selects the parser."""
     read, refusal, _ = _FIELDS[(data[0] if data else 0) % len(_FIELDS)]
     try:
         return read(text(data[1:]))
@@ -378,7 +378,7 @@ _SOME = b"price\x0112\x02colour\x01red\x02a\x015\x02b\x01x\x02"
 
 
 def _filter(data: bytes) -> object:
-    """Also evaluated: a filter meets properties of any kind."""
+    """Parse the filter and evaluate it, since it must handle any properties."""
     test = parse_filter(text(data), "SQL92").test
     assert test is not None
     return [test(each) for each in (b"", _SOME, data)]
@@ -448,7 +448,7 @@ def _peer_hello(data: bytes) -> object:
 
 
 def _entry(data: bytes) -> object:
-    """Sealed anew: what a peer with a fault in its memory would send."""
+    """Recompute the checksums first, to simulate a peer with corrupted memory."""
     if len(data) >= HEADER_BYTES:
         changed = bytearray(data)
         pack_into(">I", changed, HEADER_BYTES - 8, zlib.crc32(data[HEADER_BYTES:]))
@@ -470,7 +470,7 @@ _OPS = [
 
 
 def _stored(data: bytes) -> object:
-    """Blocks with checksums of their own: damage is found, whatever it is."""
+    """Parse blocks that have their own checksums, which must detect any corruption."""
     return SegmentHeader.parse(data), Snapshot.unpack(data)
 
 
@@ -478,7 +478,7 @@ def _stored(data: bytes) -> object:
 
 
 class _Wire:
-    """A stream that brings one case and takes every answer. Nothing waits on it."""
+    """A stream that delivers one case and accepts every response, without ever blocking."""
 
     peer = "10.0.0.9:1"
     local = "10.0.0.2:1"
@@ -501,7 +501,7 @@ class _Wire:
 
 
 def _run(work: Coroutine[Any, Any, object]) -> object:
-    """Run what never waits."""
+    """Run a coroutine that never blocks."""
     try:
         work.send(None)
     except StopIteration as end:
@@ -556,7 +556,7 @@ def _proxy_header(data: bytes) -> None:
 
 
 def _websocket(data: bytes) -> object:
-    """Behind the handshake, where a `WSConnection` is this."""
+    """Start after the handshake, when a `WSConnection` behaves as a plain `Connection`."""
     opened = Codec(cast(WSConnection, Connection(ConnectionType.SERVER)))
     return opened.receive(data), opened.reply(), opened.failure
 

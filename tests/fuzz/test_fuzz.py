@@ -1,4 +1,4 @@
-"""CI's share of `python -m tests.fuzz`, and whether it would find anything."""
+"""A short run of `python -m tests.fuzz`, and a check that the fuzzer can find a bug."""
 
 from __future__ import annotations
 

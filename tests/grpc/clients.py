@@ -20,7 +20,7 @@ def address_of(found: pb.MessageQueue) -> str:
 
 
 def metadata_of(client_id, language, user="", secret=""):
-    """What a client says with each call. With an account it signs the time, as RocketMQ's do."""
+    """Return the metadata that a client sends with each call. With an account it signs the time, as RocketMQ's do."""
     declared = [("x-mq-client-id", client_id), ("x-mq-language", language)]
     if user:
         now = "20261221T120000Z"
@@ -33,7 +33,7 @@ def metadata_of(client_id, language, user="", secret=""):
 
 
 class Client:
-    """One client at one address. `call` is unary, `receive` a stream to its end, `telemetry` stays open."""
+    """One client of one address. `call` is unary, `receive` reads a whole stream, and `telemetry` stays open."""
 
     def __init__(self, address, client_id="me@1", language="JAVA", user="", secret=""):
         self.channel = grpc.insecure_channel(address)
@@ -51,13 +51,13 @@ class Client:
         return made(request, timeout=timeout, metadata=self.metadata)
 
     def receive(self, topic, group, timeout=5, **fields):
-        """(status code, messages)."""
+        """Return the status code and the messages."""
         responses = list(self.polling(topic, group, timeout, **fields))
         assert responses[-1].HasField("delivery_timestamp")
         return responses[0].status.code, [each.message for each in responses if each.HasField("message")]
 
     def polling(self, topic, group, timeout, **fields):
-        """The open stream of answers."""
+        """Start a receive call and return its open response stream."""
         request = pb.ReceiveMessageRequest(
             group=pb.Resource(name=group), message_queue=pb.MessageQueue(topic=pb.Resource(name=topic)), **fields
         )
@@ -76,7 +76,7 @@ class Client:
         return self.call("QueryRoute", pb.QueryRouteRequest(topic=pb.Resource(name=topic)))
 
     def telemetry(self, settings):
-        """Say these settings; returns the stream of what the server says."""
+        """Send these settings and return the server's response stream."""
         declared = queue.Queue()
         declared.put(pb.TelemetryCommand(settings=settings))
         made = self.channel.stream_stream(
@@ -101,7 +101,7 @@ class Consumer(Http2Client):
         self.about = {key.replace("-", "_"): value for key, value in metadata_of(name, "JAVA", user, secret)}
 
     def messages(self, stream_id, kind):
-        """What came in a call until now."""
+        """Return the messages that a call has received so far."""
         data, found = self.data.get(stream_id, b""), []
         while data:
             size = 5 + int.from_bytes(data[1:5])
@@ -115,7 +115,7 @@ class Consumer(Http2Client):
         return self.messages(stream_id, getattr(pb, f"{name}Response"))
 
     async def subscribe(self):
-        """Open the stream that says that this client lives."""
+        """Open the telemetry stream, which keeps this client registered."""
         settings = pb.Settings(client_type=pb.PUSH_CONSUMER)
         settings.subscription.group.name = "g"
         settings.subscription.subscriptions.add(topic=pb.Resource(name="t"))
@@ -126,7 +126,7 @@ class Consumer(Http2Client):
         return stream_id
 
     def poll(self, **fields):
-        """A push consumer's: without a time after which the message is visible again."""
+        """Poll as a push consumer does, without an invisible time."""
         request = pb.ReceiveMessageRequest(
             group=pb.Resource(name="g"),
             message_queue=pb.MessageQueue(topic=pb.Resource(name="t"), id=-1),
@@ -137,7 +137,7 @@ class Consumer(Http2Client):
         return self.call("ReceiveMessage", request.SerializeToString(), grpc_timeout="23S", **self.about)
 
     async def receive(self, **fields):
-        """(status code, messages)."""
+        """Return the status code and the messages."""
         return await self.polled(self.poll(**fields))
 
     async def polled(self, stream_id):

@@ -1,4 +1,4 @@
-"""A service that does as its calls' names say and remembers what it was told, a server for it, and a client in Trio."""
+"""A scripted gRPC service that records its calls, a server for it, and an HTTP/2 client in Trio."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def framed(message):
 
 
 class Http2Client:
-    """One connection, on a stream of any kind. What came is kept by call."""
+    """One connection, on a stream of any kind. It keeps the received data of each call."""
 
     def __init__(self, stream, config=None, settings=None, path="/t.T/"):
         self.stream = stream
@@ -47,7 +47,7 @@ class Http2Client:
             await self.stream.send_all(data)
 
     async def read(self):
-        """One read; False at the end of the connection."""
+        """Read once. Return False if the connection has ended."""
         await self.flush()
         data = await self.stream.receive_some(1 << 20)
         if data:
@@ -65,7 +65,7 @@ class Http2Client:
         return bool(data)
 
     async def ended(self, stream_id):
-        """The trailers of a call."""
+        """Wait for a call to end and return its trailers."""
         while stream_id not in self.trailers:
             assert await self.read(), "the connection is closed"
         return self.trailers[stream_id]
@@ -76,15 +76,15 @@ class Http2Client:
 
 
 class Script:
-    """`/t.T/Echo` answers each message with itself; the others are below."""
+    """The scripted service. `/t.T/Echo` echoes each message, and the other methods behave as their names suggest."""
 
     def __init__(self):
         self.calls = {}
         """The newest call of each name."""
         self.over = []
-        """Name of each call that is over, and whether all of its answer was delivered."""
+        """The name of each finished call, and whether its whole response was delivered."""
         self.passes = []
-        """Messages that each pass brought."""
+        """The messages received in each pass."""
         self.closed = 0
         self.messages = 0
         self.waiting = []
@@ -139,7 +139,7 @@ class Script:
 
 
 class NoRemoting:
-    """For the remoting side of a port that only gRPC clients use here."""
+    """A stub for the remoting side of a port that only gRPC clients use."""
 
     def on_frames(self, conn, frames):
         raise AssertionError("no client of these tests speaks remoting")
@@ -150,7 +150,7 @@ class NoRemoting:
 
 @asynccontextmanager
 async def serving(service, network=None, limits=None, tls=None):
-    """The server, and the port it is at."""
+    """Start a server and yield it with its port."""
     server = RemotingServer(NoRemoting(), limits=limits or ServerLimits(), tls=tls, grpc=service)
     async with trio.open_nursery() as nursery:
         port = await nursery.start(server.serve, network or TrioNetwork(), "127.0.0.1", 0)

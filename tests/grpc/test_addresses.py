@@ -1,4 +1,4 @@
-"""Where clients are sent, and what they may ask at the address that their user gave them. All in memory."""
+"""The addresses that gRPC clients are sent to, and the calls served at their configured address. All in memory."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ async def served(settings="", groups=1, **changes):
     async with trio.open_nursery() as nursery:
         await nursery.start(serve_namesrv, parse(settings)[0], world.at("10.0.0.9"))
         async with open_cluster(groups, world=world, namesrv=(NAMESRV.address,), **changes) as cluster:
-            await trio.sleep(20)  # preferred leaders lead, and all are registered
+            await trio.sleep(20)  # wait for the preferred leaders and all registrations
             yield cluster
         nursery.cancel_scope.cancel()
 
@@ -52,7 +52,7 @@ async def hosts(cluster, server=NAMESRV, **about):
 
 @pytest.fixture
 def names(monkeypatch):
-    """Host names of the network in memory: `known` is looked up for each connection, `dialled` is (from, to)."""
+    """Host names for the in-memory network. `known` resolves each connection, and `dialled` records (from, to)."""
     found = SimpleNamespace(known={}, dialled=set())
     connect = HostNet.connect
 
@@ -107,7 +107,7 @@ async def test_our_client_keeps_to_the_addresses_of_its_network_when_the_leader_
         await cluster.nodes[0].kill()
         await mq.send("t", b"after")
         await cluster.nodes[0].start()
-        for _ in range(20):  # it leads again, as answers say
+        for _ in range(20):  # it becomes the leader again, and responses name it
             await trio.sleep(1)
             await mq.send("t", b"later")
     assert {to for who, to in names.dialled if who == "10.0.9.1"} <= {"10.0.0.9", *names.known}

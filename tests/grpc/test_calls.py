@@ -1,4 +1,4 @@
-"""What RocketMQ 5's clients ask over gRPC, at a broker and a name server that run."""
+"""The gRPC calls of RocketMQ 5's clients, against a running broker and name server."""
 
 from __future__ import annotations
 

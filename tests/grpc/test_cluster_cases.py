@@ -1,7 +1,7 @@
-"""What the cases of Apache's ClusterGrpcIT promise its users, at a broker's own port and without a proxy.
+"""The cases of Apache's ClusterGrpcIT, against a broker's own port without a proxy.
 
-Route and assignments are in `test_calls.py`, packed bodies too. A case calls as that test's client does: one message to
-a poll, three seconds invisible, consumers and producers on one connection.
+Routes, assignments and compressed bodies are covered in `test_calls.py`. Each case calls as that test's client does:
+one message per poll, an invisible time of three seconds, and consumers and producers on one connection.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def client(broker):
 
 
 def poll(client, topic, group, wait=15):
-    """One poll; its status and at most one message."""
+    """Poll once, and return the status and at most one message."""
     return client.receive(topic, group, timeout=wait, batch_size=1, invisible_duration={"seconds": 3})
 
 

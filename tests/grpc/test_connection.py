@@ -1,4 +1,4 @@
-"""Frames, windows, limits and time: a client made of `ngh2` alone, on memory streams and a clock that jumps."""
+"""HTTP/2 frames, flow control, limits and timeouts, with a bare `ngh2` client on memory streams in virtual time."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def connected(limits=None, config=None, settings=None, room=1 << 30):
 @pytest.mark.trio
 async def test_what_one_read_brings_is_one_pass_and_one_write(autojump_clock):
     async with connected() as (client, script, _):
-        await client.ended(client.call("Echo"))  # until then it counts on 100 open calls
+        await client.ended(client.call("Echo"))  # until then the client assumes a limit of 100 calls
         await trio.testing.wait_all_tasks_blocked()  # the server has read what the client confirmed
         script.passes.clear()
         script.over.clear()
@@ -211,7 +211,7 @@ async def test_who_breaks_the_protocol_or_goes_too_far_is_closed(autojump_clock,
         await client.ended(client.call("Echo", b""))
         match harm:
             case "frame":
-                await client.stream.send_all(b"\0\0\4\1\4\0\0\0\0abcd")  # HEADERS of no stream
+                await client.stream.send_all(b"\0\0\4\1\4\0\0\0\0abcd")  # HEADERS on stream 0
             case "headers":
                 client.call("Echo", b"", x_long="x" * HEADERS_MAX_BYTES)
             case "resets":

@@ -1,4 +1,4 @@
-"""What consumers hold, over time and when a server stops: a broker in memory, and a clock that jumps."""
+"""The leases of gRPC consumers, over time and when a server stops, with an in-memory broker in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What one client may cost a broker: idle, begun and oversized calls. In memory, with a clock that jumps."""
+"""Limits on what one client's idle, incomplete and oversized calls can cost a broker. In memory, in virtual time."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from trimq.grpc.status import Code
 pytestmark = pytest.mark.trio
 CONNECTIONS = 20
 POLLS = 250
-"""Of each connection, beside its telemetry stream."""
+"""Polls per connection, in addition to its telemetry stream."""
 IDLE_BYTES_MAX = 12 << 10
-"""Of an idle call, at both ends: the clients are in this process too."""
+"""Memory per idle call. This includes the client's end, which is in the same process."""
 
 
 def send_of(body, number):

@@ -41,7 +41,7 @@ async def producer_at(sim: Simulation, group: str) -> AsyncIterator[Consumer]:
 
 
 async def send(sim: Simulation, group: str, *messages: tuple[str, str], fifo: bool = True) -> None:
-    """One call with (key, body) pairs; the body is the message's id too."""
+    """Send (key, body) pairs in one call. Each body is also the message's id."""
     request = pb.SendMessageRequest()
     for key, body in messages:
         system = {"message_id": f"{key}/{body}", **({"message_group": key} if fifo else {"keys": [key]})}
@@ -52,7 +52,7 @@ async def send(sim: Simulation, group: str, *messages: tuple[str, str], fifo: bo
 
 
 async def stored(mq: Client) -> dict[str, list[tuple[Queue, str]]]:
-    """Queue and body of each key's messages."""
+    """Return the queue and body of each key's messages."""
     found: dict[str, list[tuple[Queue, str]]] = {}
     async with mq.pull() as reader:
         async for each in reader.iterate("T"):
@@ -96,7 +96,7 @@ async def test_a_topic_of_an_earlier_version_keeps_its_rule_until_it_is_consumed
         await trio.sleep(1)
         await send(sim, A, *((key, "1") for key in KEYS))
         node = sim.leader(A)
-        await node.stop()  # the next term begins as the first one after an upgrade does
+        await node.stop()  # the next term starts like the first one after an upgrade
         await node.start()
         await trio.sleep(3 * message_groups.IDLE_S)
         await send(sim, A, *((key, "2") for key in KEYS))

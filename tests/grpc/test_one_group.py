@@ -1,4 +1,4 @@
-"""One consumer group whose members speak different protocols: each message has one reader."""
+"""In a consumer group whose members use different protocols, each message goes to one member."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def broker():
 
 
 class Member:
-    """A simple consumer over gRPC, in a thread, which settles what it gets by `handle`."""
+    """A gRPC simple consumer in a thread, which passes its messages to `handle`."""
 
     def __init__(self, address, topic, group, name, handle=lambda message: True):
         self.client = Client(address, name)
@@ -91,7 +91,7 @@ def test_each_message_goes_to_one_member_of_either_protocol(broker):
             thread = threading.Thread(target=read, args=(consumer,), daemon=True)
             thread.start()
             until(lambda: b"first" in {*pulled, *one.seen, *other.seen})
-            pause(7)  # all have heard of each other
+            pause(7)  # wait until all members have rebalanced
             sent = {b"%d" % number for number in range(400)}
             for body in sorted(sent):
                 mq.send("mixed", body)

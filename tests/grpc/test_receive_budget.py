@@ -15,7 +15,7 @@ MIB = 1 << 20
 
 
 async def responses(sends):
-    """The body sizes in each response, until all messages have come; each at its first attempt."""
+    """Return the body sizes in each response, once all messages have arrived at their first attempt."""
     async with open_local() as (replica, user, world), consumer_of(world, replica, "me@1") as client:
         for body, fields in sends:
             assert (await user.send("t", body, **fields)).code == 0

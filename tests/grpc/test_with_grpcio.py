@@ -40,7 +40,7 @@ def calling(port, talk):
 
 
 def until(condition):
-    """For those threads: wait for something at the server."""
+    """In a client thread, wait until a condition on the server holds."""
 
     async def wait():
         while not condition():  # noqa: ASYNC110  (the service is a plain object)

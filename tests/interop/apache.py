@@ -1,6 +1,6 @@
-"""Apache RocketMQ itself, from its own packages: a name server and two brokers on loopback, for our client to use.
+"""Runs Apache RocketMQ from its own packages, as a name server and two brokers on loopback, for trimq's client.
 
-Small heaps, temporary folders, free ports; every process is ended by its pid when the block ends.
+It uses small heaps, temporary folders and free ports. Every process is killed by its pid when the block exits.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ OPENED = (
     "--add-exports=java.base/jdk.internal.ref=ALL-UNNAMED",
     "-XX:MaxDirectMemorySize=256m",
 )
-"""What these releases reach into, written for Java 8, with the JDK of today."""
+"""The JDK internals that these releases, written for Java 8, need opened on a current JDK."""
 START_S = 90.0
 
 
@@ -42,7 +42,7 @@ class Apache:
     home: Path
     namesrv_port: int
     ports: dict[str, int]
-    """Broker name → its port."""
+    """The port of each broker, by name."""
     _processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     @property
@@ -120,7 +120,7 @@ class Apache:
             self.kill(name)
 
     def wait_ready(self) -> None:
-        """Until every broker is in the name server's cluster table and takes a message."""
+        """Wait until every broker is in the name server's cluster table and accepts a message."""
 
         async def main() -> None:
             with trio.fail_after(START_S):
@@ -165,7 +165,7 @@ def _free_port(taken: set[int]) -> int:
 
 @contextmanager
 def apache(module: str, home: Path) -> Iterator[Apache]:
-    """Servers of a release, ready to work. Raises `NotToBeHad`."""
+    """Start the servers of a release and wait until they are ready. Raises `NotToBeHad`."""
     built()
     taken: set[int] = set()
     servers = Apache(module, home, _free_port(taken), {name: _free_port(taken) for name in ("broker-a", "broker-b")})

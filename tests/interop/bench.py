@@ -1,8 +1,7 @@
-"""A three-node Raft cluster for foreign clients, whose leaders are killed while they work; and what it stored.
+"""A three-node Raft cluster for third-party clients, with helpers to kill its leaders and read what it stored.
 
-`Killer` kills a leader when told and brings the node back a little later, so that a test can go on meanwhile.
-`stored` reads every queue of a topic from 0 to its end with our own client: the truth that a foreign client's own
-words are compared with.
+`Killer` kills a leader on request and restarts the node in the background. `stored` reads every queue of a topic with
+trimq's client, which gives the ground truth to compare a third-party client's reports with.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from trimq.testing.local_cluster import LocalCluster
 from trimq.testing.status import query, wait_ready_blocking
 
 DOWN_S = 1.5
-"""How long a killed node stays away."""
+"""How long a killed node stays down."""
 SHORT_LEVELS = "1s 2s 2s 2s 3s 4s 5s 6s 7s 8s 9s 10s 20s 30s 1m 2m 3m 4m"
 """Delay levels that let a test see retries and dead letters in seconds."""
 
@@ -37,17 +36,17 @@ def cluster_for_clients(directory: Path, *, groups: int = 3, **extra: str) -> Ab
 
 
 class Killer:
-    """Kills leaders, one group after the other, and brings them back."""
+    """Kills the leader of each replica group in turn, and restarts it."""
 
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
         self._back: list[threading.Thread] = []
         self.kills = 0
         self.led = 0
-        """Replica groups that the node killed last was leading."""
+        """The number of replica groups that the last killed node was leading."""
 
     def kill(self) -> None:
-        """kill -9 the node that leads the next group in turn; it comes back by itself."""
+        """Kill the node that leads the next replica group with kill -9. It is restarted in the background."""
         self.healed()
         group = self._cluster.groups[self.kills % len(self._cluster.groups)]
         while True:
@@ -72,8 +71,10 @@ class Killer:
         wait_ready_blocking(self._cluster)
 
     def returned(self) -> None:
-        """Wait until what was killed is started again. A test that failed does this before its cluster is stopped:
-        else a node would come back behind it, and stay."""
+        """Wait until every killed node has been restarted.
+
+        A failed test must call this before it stops the cluster, or a node would restart afterwards and be leaked.
+        """
         for thread in self._back:
             thread.join()
         self._back.clear()
@@ -81,7 +82,7 @@ class Killer:
 
 @dataclass(slots=True)
 class Stored:
-    """What stands in the queues of a topic."""
+    """The contents of a topic's queues."""
 
     places: dict[str, list[tuple[str, int, int]]] = field(default_factory=lambda: defaultdict(list))
     """Body → (broker, queue, offset) of each copy."""
@@ -96,19 +97,19 @@ class Stored:
 
     @property
     def twice_in_one_group(self) -> int:
-        """Copies beyond the first inside one replica group: the log promises none for messages with an id."""
+        """Duplicates within one replica group. Deduplication guarantees none for messages with an id."""
         return sum(
             len(copies) - len({broker for broker, _, _ in copies}) for copies in self.places.values() if len(copies) > 1
         )
 
     @property
     def twice_elsewhere(self) -> int:
-        """Copies in a second replica group: the client itself sent the message again, to another broker."""
+        """Duplicates in a second replica group, caused by the client retrying at another broker."""
         return sum(len({broker for broker, _, _ in copies}) - 1 for copies in self.places.values())
 
 
 def stored(namesrv: str, topic: str) -> Stored:
-    """Everything in a topic."""
+    """Read all messages of a topic."""
 
     async def main() -> Stored:
         found = Stored()
@@ -133,7 +134,7 @@ def stored(namesrv: str, topic: str) -> Stored:
 
 
 def create_topic(namesrv: str, topic: str, *, queues: int = 4) -> None:
-    """In every replica group."""
+    """Create a topic in every replica group."""
 
     async def main() -> None:
         async with trimq.connect(namesrv) as client:
@@ -143,7 +144,7 @@ def create_topic(namesrv: str, topic: str, *, queues: int = 4) -> None:
 
 
 def send(namesrv: str, topic: str, bodies: Sequence[str], *, tags: Sequence[str] = ("TagA",)) -> None:
-    """With our own client, tags in turn, property `n` as the Java driver sets it."""
+    """Send with trimq's client, cycling through `tags`, and set the property `n` as the Java driver does."""
 
     async def main() -> None:
         async with trimq.connect(namesrv) as client:
@@ -157,7 +158,7 @@ def send(namesrv: str, topic: str, bodies: Sequence[str], *, tags: Sequence[str]
 
 @dataclass(slots=True)
 class Found:
-    """What a row measured."""
+    """The measurements for one row of the compatibility table."""
 
     messages: int = 0
     lost: int = 0
@@ -176,7 +177,7 @@ def bodies(count: int) -> list[str]:
 
 
 def compare(found: Found, wanted: set[str], there: Stored) -> None:
-    """Count what is missing or stored twice. Copies in another replica group are the client's own retry there."""
+    """Count missing and duplicate messages. A copy in another replica group is the client's own retry."""
     found.lost = len(wanted - there.bodies)
     found.twice = there.twice_in_one_group
     if there.twice_elsewhere:

@@ -1,7 +1,7 @@
-"""Chromium without a window, driven through the WebDriver protocol of its own driver (W3C), which is JSON over HTTP.
+"""Headless Chromium, driven through the W3C WebDriver protocol, which is JSON over HTTP.
 
-Debian's packages `chromium` and `chromium-driver`, installed when missing and allowed; where they are not to be had,
-`NotToBeHad` says so.
+Debian's `chromium` and `chromium-driver` packages are installed if they are missing and installing is allowed. If they
+are unavailable, `NotToBeHad` is raised.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ SCRIPT_S = 240.0
 
 
 class NotToBeHad(Exception):
-    """A package that this machine's registries do not have; the text says which and what they answered."""
+    """A package is unavailable from this machine's registries. The message names it and gives their error."""
 
 
 def debian_packages(*names: str, program: str) -> None:
-    """Install Debian packages unless `program` is there. Raises `NotToBeHad`."""
+    """Install Debian packages unless `program` exists. Raises `NotToBeHad`."""
     if shutil.which(program):
         return
     if not shutil.which("apt-get") or os.geteuid() != 0:
@@ -59,7 +59,7 @@ class Browser:
         self._call("POST", f"{self._session}/url", {"url": url})
 
     def run(self, script: str, *arguments: object) -> Any:  # Any: what the page returns
-        """The result of an async function body with `arguments`; what it throws becomes a RuntimeError."""
+        """Run an async function body with `arguments` and return its result. An exception becomes a RuntimeError."""
         wrapped = (
             "const done = arguments[arguments.length - 1]; const args = Array.from(arguments).slice(0, -1);"
             f"(async () => {{ {script} }})().then((value) => done({{value}}),"
@@ -77,11 +77,11 @@ class Browser:
         self._call("POST", f"{self._session}/element/{element}/value", {"text": text})
 
     def devtools(self, command: str, **parameters: object) -> None:
-        """A command of Chromium's own protocol."""
+        """Send a DevTools protocol command."""
         self._call("POST", f"{self._session}/goog/cdp/execute", {"cmd": command, "params": parameters})
 
     def complaints(self) -> list[str]:
-        """Warnings and errors in the browser's console since the last call."""
+        """Return the warnings and errors in the browser's console since the last call."""
         return [each["message"] for each in self._call("POST", f"{self._session}/se/log", {"type": "browser"})]
 
     def screenshot(self, path: Path) -> None:
@@ -104,7 +104,7 @@ class Browser:
 
 @contextlib.contextmanager
 def open_browser(directory: Path, port: int) -> Iterator[Browser]:
-    """A headless Chromium with a profile of its own below `directory`; its driver listens on `port`."""
+    """Start headless Chromium with a new profile under `directory`, and its driver on `port`."""
     debian_packages("chromium", "chromium-driver", program="chromedriver")
     log = directory / "chromedriver.log"
     process = subprocess.Popen(["chromedriver", f"--port={port}", f"--log-path={log}"], stdout=subprocess.DEVNULL)

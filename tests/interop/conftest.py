@@ -1,4 +1,4 @@
-"""At the end of a run the compatibility table is printed, and entered in `docs/compatibility.md`."""
+"""Prints the compatibility table at the end of a run, and updates it in `docs/compatibility.md`."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""A program for the native C++ clients on PyPI (`rocketmq` 0.4.4, `rocketmq-python-cvs` 2.1.0.3), each in its venv.
+"""A test program for the native C++ clients on PyPI (`rocketmq` 0.4.4, `rocketmq-python-cvs` 2.1.0.3).
 
-    cpp_client.py send NAMESRV TOPIC COUNT                 each message once; what failed is told
+    cpp_client.py send NAMESRV TOPIC COUNT                 send each message once and report failures
     cpp_client.py push NAMESRV TOPIC GROUP COUNT SECONDS   push consumer until COUNT distinct bodies or SECONDS
 
-JSON lines as `tests/interop/foreign.py` asks for them. It must not import anything of trimq: the client's own package
-is called `rocketmq` and the virtual environment holds nothing else.
+It prints the JSON lines that `tests/interop/foreign.py` specifies. It must not import trimq, because it runs in a
+virtual environment that contains only the client's `rocketmq` package.
 """
 
 import json
@@ -54,7 +54,7 @@ def push(namesrv: str, topic: str, group: str, count: int, seconds: float) -> No
     seen: dict[str, int] = {}
     lock, done = threading.Lock(), threading.Event()
 
-    def callback(message: Any) -> Any:  # Any: the foreign client has no types
+    def callback(message: Any) -> Any:  # Any: the client has no type hints
         body = message.body.decode() if isinstance(message.body, bytes) else message.body
         with lock:
             seen[body] = seen.get(body, 0) + 1
@@ -75,7 +75,7 @@ def push(namesrv: str, topic: str, group: str, count: int, seconds: float) -> No
     say(event="started")
     done.wait(seconds)
     time.sleep(0.5)
-    # Said before the shutdown: 2.1.0.3 crashes in its own, whatever the broker.
+    # Report before shutting down, because 2.1.0.3 crashes during shutdown with any broker.
     say(event="done", deliveries=sum(seen.values()), bodies=sorted(seen))
     consumer.shutdown()
 

@@ -1,7 +1,7 @@
-"""Foreign clients live apart: one virtual environment each, made once from the package registry and kept.
+"""One cached virtual environment for each third-party Python client.
 
-Eleven distributions on PyPI install a top-level package `rocketmq`, so no two of them share an environment, and none
-shares ours.
+Eleven distributions on PyPI install a top-level `rocketmq` package, so they cannot share an environment with each
+other, and none is installed into trimq's.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ HOME = Path(__file__).resolve().parents[2] / ".interop"
 
 
 def python_with(requirement: str, *others: str) -> Path:
-    """The interpreter of an environment that holds exactly these. Raises CalledProcessError when it cannot."""
+    """Return the interpreter of an environment with exactly these packages. Raises CalledProcessError on failure."""
     home = HOME / requirement.replace("==", "-")
     python = home / "bin" / "python"
     stamp = home / "installed"

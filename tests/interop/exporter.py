@@ -1,8 +1,8 @@
-"""rocketmq-exporter at Apache's brokers and at ours, under the same load: which series does it fill?
+"""Compare the series that rocketmq-exporter reports for Apache's brokers and for trimq's, under the same load.
 
     python -m tests.interop.exporter rocketmq-exporter-exec.jar
 
-No registry has it: `mvn package` in its sources makes the jar. Ends with status 1 when a series is missing here.
+The jar is not published, so build it from source with `mvn package`. Exits with status 1 if trimq lacks a series.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ RUNS_S = 45
 
 
 async def produce(mq: trimq.Client) -> None:
-    """Of what is sent, some is given back for a retry, and some given up."""
+    """Send messages, of which some are retried and some become dead letters."""
     while True:
         for level in ("1", "-1"):
             sent = await mq.send("T", b"x" * 100)
@@ -49,7 +49,7 @@ async def consume(mq: trimq.Client) -> None:
 
 
 def scrape(port: int) -> dict[str, float]:
-    """The largest value of each name that has series."""
+    """Return the largest value of each metric that has series."""
     with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as response:
         families = text_string_to_metric_families(response.read().decode())
     return {each.name: max(sample.value for sample in each.samples) for each in families if each.samples}

@@ -1,17 +1,20 @@
-"""Foreign clients that are programs: how each is installed and started, and what it must say.
+"""Test programs for third-party clients: how to install and start each one, and the interface that they share.
 
-Where TRIMQ_USER and TRIMQ_SECRET name an account, it signs its requests with it; where there is TRIMQ_CA, one that can
-speaks TLS. CLIENT_NAMESPACE is the namespace of a gRPC client.
+A program signs its requests if TRIMQ_USER and TRIMQ_SECRET are set, and uses TLS if TRIMQ_CA is set and the client
+supports it. CLIENT_NAMESPACE is the namespace of a gRPC client.
 
-A program is called `send NAMESRV TOPIC COUNT` or `push NAMESRV TOPIC GROUP COUNT SECONDS`. It sends `body-0`,
-`body-1`, ... each with one call of its client's API, so what the client retries inside counts as the client's doing
-and an error counts once; it never asks again. Those that speak gRPC also know `send NAMESRV TOPIC COUNT KIND`: `fifo`
-(16 message groups, each in order), `delay` (5 s), `transaction` (of four two are committed, one is rolled back, one
-is left to be asked about), and `simple`, which is `push` with a simple consumer. JSON lines on standard output:
-`{"event": "sent", "count": n}` now and then, `{"event": "error", ...}`, and at the end `{"event": "done", "failed":
-[body, ...]}`; a consumer says `started`, and at the end `{"event": "done", "deliveries": n, "bodies": [...]}`.
-gRPC programs run until they are ended, and their consumers say `{"event": "got", "body": ...}` for each delivery.
-Their producers wait with message n while there is a file `hold-n`.
+Its arguments are `send NAMESRV TOPIC COUNT` or `push NAMESRV TOPIC GROUP COUNT SECONDS`. It sends `body-0`, `body-1`,
+... with one API call each and never retries, so any retries are the client's own and each error counts once. gRPC
+programs also accept `simple`, which is `push` with a simple consumer, and `send NAMESRV TOPIC COUNT KIND`:
+
+- `fifo`: 16 message groups, each in order.
+- `delay`: a delay of 5 s.
+- `transaction`: of every four, two are committed, one is rolled back and one is left to the check.
+
+Programs print JSON lines. A producer prints `{"event": "sent", "count": n}` periodically, `{"event": "error", ...}`,
+and finally `{"event": "done", "failed": [body, ...]}`. A consumer prints `started`, and finally `{"event": "done",
+"deliveries": n, "bodies": [...]}`. gRPC programs run until they are killed. Their consumers print `{"event": "got",
+"body": ...}` for each delivery, and their producers pause before message n while the file `hold-n` exists.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ __all__ = ["CLIENTS", "GRPC", "Foreign", "Program", "java_program"]
 HERE = Path(__file__).parent
 PASSED_ON = ("TRIMQ_USER", "TRIMQ_SECRET", "TRIMQ_CA", "CLIENT_NAMESPACE")
 SENDERS = 8
-"""Of one program, at the same time."""
+"""Concurrent senders in one program."""
 NODE_VERSION = "3.12.0"
 NODE_GRPC_VERSION = "1.0.8"
 JAVA_GRPC_VERSION = "5.2.2"
@@ -46,26 +49,26 @@ JAVA_GRPC_VERSION = "5.2.2"
 
 @dataclass(frozen=True, slots=True)
 class Foreign:
-    """One client."""
+    """One third-party client."""
 
     name: str
     version: str
     command: Callable[[], list[str]]
-    """Installs it where needed; the command before `send` or `push`. Raises `NotToBeHad`."""
+    """Installs the client if needed, and returns the command that precedes `send` or `push`. Raises `NotToBeHad`."""
     note: str = ""
-    """What is known about how it sends."""
+    """Known quirks of how it sends."""
     tls: bool = False
-    """Whether it can speak TLS."""
+    """Whether it supports TLS."""
     push: bool = True
     """Whether it has a push consumer."""
     one_stream: bool = False
     """Whether it keeps a stream only to the address that it was given."""
     deaf: str = ""
-    """Why its producer hears no checks of transactions after a failover."""
+    """The reason, if any, why its producer receives no transaction checks after a failover."""
 
 
 class Program:
-    """One that runs: its lines, as they come."""
+    """A running program and its output lines."""
 
     def __init__(self, command: list[str], directory: Path, *arguments: object) -> None:
         environment = {
@@ -87,7 +90,7 @@ class Program:
             )
         self._lines: queue.Queue[dict[str, Any] | None] = queue.Queue()
         self.errors: list[str] = []
-        """What reached the application."""
+        """The errors that reached the application."""
         self.got: list[str] = []
         self.sent = 0
         self._thread = threading.Thread(target=self._read)
@@ -110,7 +113,7 @@ class Program:
         self._lines.put(None)
 
     def allow(self, count: int) -> None:
-        """Hold a gRPC producer back behind so many messages, so that it has some left for the next kill."""
+        """Pause a gRPC producer after `count` messages, so that it has some left for the next kill."""
         before = list(self._directory.glob("hold-*"))
         for number in range(count, count + SENDERS):
             (self._directory / f"hold-{number}").touch()
@@ -118,7 +121,7 @@ class Program:
             each.unlink()
 
     def deliveries(self, wanted: set[str], silent_s: float) -> list[str]:
-        """Of a consumer that tells each one: when it has all of these, or has got nothing for so long."""
+        """Return a gRPC consumer's deliveries once it has all of `wanted`, or has received nothing for `silent_s`."""
         count, since = 0, time.monotonic()
         while not wanted.issubset(self.got) and time.monotonic() < since + silent_s:
             time.sleep(0.5)
@@ -127,7 +130,7 @@ class Program:
         return list(self.got)
 
     def until(self, event: str, seconds: float, *, count: int = 0) -> dict[str, Any]:
-        """The next line of this kind (and with at least this count)."""
+        """Return the next line of this event, with a count of at least `count`."""
         while True:
             line = self._lines.get(timeout=seconds)
             assert line is not None, (
@@ -138,7 +141,7 @@ class Program:
                 return line
 
     def close(self) -> None:
-        """End it, however it is."""
+        """End the program, whatever its state."""
         if self._process.poll() is None:
             self._process.kill()
         self._process.wait()
@@ -187,7 +190,7 @@ def _node(driver: str) -> list[str]:
 
 
 def java_program(project: str, main: str) -> list[str]:
-    """The class `main`, from a directory of `tests/interop/java` with one source file and a pom.xml."""
+    """Return the command for the class `main` in a `tests/interop/java` project of one source file and a pom.xml."""
     home = HERE / "java" / project
     source = home / f"{main.rpartition('.')[2]}.java"
     jars = HOME / f"{project}-{zlib.crc32((home / 'pom.xml').read_bytes()):08x}"

@@ -1,6 +1,6 @@
-"""A program for RocketMQ 5's own Python client (PyPI `rocketmq-python-client`), which speaks gRPC, in its venv.
+"""A test program for RocketMQ 5's gRPC client for Python (PyPI `rocketmq-python-client`), run in its own venv.
 
-Arguments and JSON lines as `tests/interop/foreign.py` asks for them. It must not import anything of trimq.
+Its arguments and JSON lines are specified in `tests/interop/foreign.py`. It must not import trimq.
 """
 
 import itertools
@@ -84,9 +84,9 @@ def send(namesrv: str, topic: str, count: int, kind: str = "normal") -> None:
         try:
             if number % 4 == 2:
                 transaction.rollback()
-            elif number % 4 != 3:  # that one is asked about
+            elif number % 4 != 3:  # the fourth is left to the check
                 transaction.commit()
-        except Exception as error:  # so this one is, too
+        except Exception as error:  # this one is left to the check too
             say(event="unsure", error=str(error))
 
     def some(first: int) -> None:

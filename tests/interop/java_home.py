@@ -1,7 +1,7 @@
-"""Apache RocketMQ's Java programs, as Maven has them: built once, run as subprocesses whose lines are JSON.
+"""Builds test programs against Apache RocketMQ's Maven packages, and runs them as subprocesses that print JSON.
 
-`tests/interop/java` is a Maven project with a module per version; each module writes its class path. What the registry
-does not have cannot be run here, and the tests that need it say so.
+`tests/interop/java` is a Maven project with one module per version, each of which writes its class path. If a package
+is unavailable, the tests that need it report that.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ PROJECT = Path(__file__).with_name("java")
 STAMP = Path(__file__).resolve().parents[2] / ".interop" / "java-built"
 BUILD_S = 540
 _QUIET = ("-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xshare:auto")
-"""Two cores are shared by everything under test: no parallel collector, no optimising compiler."""
+"""No parallel collector or optimising compiler, because everything under test shares two cores."""
 
 VERSIONS = {"client4": "4.9.8", "client5": "5.3.3", "client55": "5.5.0", "server4": "4.9.7", "server5": "5.3.3"}
-"""Pinned in the modules' pom.xml (a test compares). Maven Central has no broker of 4.9.8: its server is 4.9.7."""
+"""Must match the modules' pom.xml, which a test checks. Maven Central has no 4.9.8 broker, so that server is 4.9.7."""
 
 
 class NotToBeHad(Exception):
-    """Java, Maven or the packages are not to be had on this machine; the message says which and why."""
+    """Java, Maven or a package is unavailable on this machine. The message says which and why."""
 
 
 @lru_cache(maxsize=1)
 def built() -> None:
-    """Compile the driver against every version, unless that was done for these very sources. Raises `NotToBeHad`."""
+    """Compile the driver against every version, unless it is up to date. Raises `NotToBeHad`."""
     for program in ("java", "mvn"):
         if shutil.which(program) is None:
             raise NotToBeHad(f"no {program} on this machine")
@@ -67,9 +67,9 @@ def _home(module: str) -> Path:
 def command(
     module: str, main: str, arguments: Sequence[object], *, home: Path, heap_mb: int = 192, fast: bool = False
 ) -> list[str]:
-    """The command line of a Java program of a module, with its log files and settings under `home`.
+    """Return the command line of a module's Java program, with its log files and settings under `home`.
 
-    `fast`: with Java's own choice of collector and compiler, for those who measure it (`bench/`).
+    With `fast`, the JVM uses its default collector and compiler, for benchmarks (`bench/`).
     """
     path = (_home(module) / "classpath.txt").read_text().strip()
     return [
@@ -88,7 +88,7 @@ def command(
 
 
 class Program:
-    """A running driver, whose lines are kept as they come."""
+    """A running driver and its output lines."""
 
     def __init__(self, arguments: list[str], log: Path, home: Path) -> None:
         self._log = log
@@ -106,7 +106,7 @@ class Program:
         assert self._process.stdout is not None
         for line in self._process.stdout:
             if not line.startswith("{"):
-                continue  # a library that greets on standard output
+                continue  # a library printed a banner on standard output
             with self._changed:
                 self.events.append(json.loads(line))
                 self._changed.notify_all()
@@ -121,12 +121,12 @@ class Program:
         self._process.stdin.flush()
 
     def of(self, event: str) -> list[dict[str, Any]]:
-        """The lines of one kind so far."""
+        """Return the lines of one event so far."""
         with self._changed:
             return [each for each in self.events if each["event"] == event]
 
     def until(self, event: str, seconds: float, fits: Callable[[dict[str, Any]], bool] = lambda each: True) -> Any:
-        """Wait for a line. Raises AssertionError with the program's last words when it does not come in time."""
+        """Wait for a line. On timeout, raise AssertionError with the program's last output."""
         end = time.monotonic() + seconds
         at = 0
         with self._changed:
@@ -147,7 +147,7 @@ class Program:
         return f"; ended: {self._ended}\n{declared}\n" + "\n".join(text.splitlines()[-12:])
 
     def done(self, seconds: float) -> dict[str, Any]:
-        """Its summary."""
+        """Wait for the program's final summary and return it."""
         found: dict[str, Any] = self.until("done", seconds)
         return found
 
@@ -165,7 +165,7 @@ class Program:
 
 
 class Driver:
-    """Starts programs of one module against one name server; ends them all when the block ends."""
+    """Starts one module's programs against one name server, and ends them all when the block exits."""
 
     def __init__(self, module: str, namesrv: str, home: Path) -> None:
         self.module = module

@@ -68,7 +68,7 @@ class Shop:
                     nursery.start_soon(send)
 
     async def consume(self, namesrv: str, group: str, enough: int) -> None:
-        """Until the group has processed so many different messages. Some fail once, and are retried."""
+        """Consume until the group has processed `enough` distinct messages. Some fail once and are retried."""
         done, finished = self.done[group], trio.Event()
 
         async def handle(message: trimq.Received) -> None:
@@ -93,7 +93,7 @@ class Shop:
         note(f"{group} has processed {len(done)} at {namesrv}")
 
     async def leave_unfinished(self, namesrv: str) -> None:
-        """Set timers, and pop messages as a consumer does that then crashes."""
+        """Set timers, and pop messages without acknowledging them, like a consumer that crashes."""
         async with trimq.connect(namesrv, **APP) as mq:
             for _ in range(TIMERS):
                 body = b"%d" % len(self.sent)
@@ -124,7 +124,7 @@ async def prepare() -> None:
         lite = {"topic": "sessions", "readQueueNums": "1", "writeQueueNums": "1", "perm": "6", "order": "false"}
         lite |= {"defaultTopic": "TBW102", "topicFilterType": "SINGLE_TAG", "attributes": "+message.type=LITE"}
         await mq.admin.session.request(BROKER, RequestCode.UPDATE_AND_CREATE_TOPIC, lite)
-        # RocketMQ wants Get for a queue's bounds, and takes the name of a pop retry topic for a consumer group's.
+        # RocketMQ requires Get for a queue's bounds, and treats a pop retry topic's name as a consumer group's.
         rights = [*rights_of([TOPIC], [TOPIC], [PUSH, POP, f"{POP}_{TOPIC}"]), (f"Topic:{TOPIC}", "Get")]
         await mq.admin.create_account(APP["user"], secret=APP["secret"], rights=rights)
         mode = SetRequestModeRequest(topic=TOPIC, consumerGroup=POP, mode="POP")
@@ -132,7 +132,7 @@ async def prepare() -> None:
 
 
 async def state(namesrv: str) -> dict[str, object]:
-    """What must be the same on both sides at the switch."""
+    """Return the state that must be the same on both sides at the switchover."""
     async with trimq.connect(namesrv) as mq, mq.pull(PUSH) as push, mq.pull(POP) as pop:
         queues = await push.queues(TOPIC)
         response = await mq.admin.session.request(BROKER, RequestCode.GET_ALL_MESSAGE_REQUEST_MODE)

@@ -1,9 +1,11 @@
-"""Every command of mqadmin, what it is asked here, and what its answer must say.
+"""Every mqadmin command, with its test arguments and expected output.
 
-`works`: the answer is right, and `says` (a pattern) is part of it. `differs`: it works, but not as on RocketMQ; `why`
-tells the difference. `refused`: the command ends with a clear error, whose words `says` gives. Words in braces are
-filled in by the test: topic, group, addresses and ids of a real cluster with a real consumer and producer. Patterns are
-looked for line by line (MULTILINE), whatever the case of letters.
+- `works`: the output is correct and contains the pattern `says`.
+- `differs`: it works, but not as on RocketMQ, and `why` describes the difference.
+- `refused`: it fails with a clear error that matches `says`.
+
+The test fills in the words in braces with the topic, group, addresses and ids of a real cluster that has a consumer and
+a producer. Patterns are matched per line (MULTILINE) and case-insensitively.
 """
 
 from __future__ import annotations
@@ -27,11 +29,11 @@ class Command:
     result: str = WORKS
     why: str = ""
     endless: bool = False
-    """It prints for ever; what it printed in a few seconds is looked at."""
+    """The command never exits, so its first few seconds of output are checked."""
     only: str = ""
     """A prefix of the modules that have the command: `client5` stands for 5.3 and 5.5."""
     again: bool = False
-    """In a process of its own: the tool keeps a closed client from the first time (an operator never sees that)."""
+    """Run in a new process, because the tool would reuse a closed client. Operators always start a new one."""
 
     @property
     def name(self) -> str:
@@ -235,7 +237,7 @@ COMMANDS: tuple[Command, ...] = (
     Command("triggerLiteDispatch -p parent -g lite", r"broker-a\s+dispatched", only="client55"),
     # timer engines
     Command("switchTimerEngine -b {b} -e F", r"not supported", REFUSED, "there is one timer engine", only="client55"),
-    # accounts, last of all: from here on everybody has to log in, and the tool does
+    # accounts come last, because from here on every request must be authenticated
     Command("createUser -b {b} -u rootroot -p s3cret-of-root -t Super", r"create user to \S+ success", only="client5"),
     Command("createUser -b {b2} -u rootroot -p s3cret-of-root -t Super", r"create user to \S+ success", only="client5"),
     Command("createUser -b {b} -u alice -p secret-secret", r"create user to \S+ success", only="client5"),

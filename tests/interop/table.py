@@ -39,7 +39,7 @@ BEGIN, END = "<!-- compatibility: written by tests/run.sh --interop -->", "<!-- 
 PASSED = "passed"
 FAILED = "failed"
 NOT_TO_BE_HAD = "not to be had here"
-"""The registries of this machine do not have the client; `note` says what was asked for."""
+"""The client is unavailable from this machine's registries. `note` says which package was requested."""
 
 TABLE = Path(os.environ.get("TRIMQ_INTEROP_TABLE", ROOT / ".interop" / "table.jsonl"))
 """Ignored by git, like the environments."""
@@ -47,17 +47,17 @@ TABLE = Path(os.environ.get("TRIMQ_INTEROP_TABLE", ROOT / ".interop" / "table.js
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Row:
-    """What one client did with one feature."""
+    """The result of one feature with one client."""
 
     client: str
-    """As its users call it: `rocketmq-client (Java)`, `ali-ons (npm)`."""
+    """The client's common name, such as `rocketmq-client (Java)` or `ali-ons (npm)`."""
     version: str
     feature: str
-    """A few words: `send + push, 3 leader kills`."""
+    """A short description, such as `send + push, 3 leader kills`."""
     result: str
-    """`PASSED`, `FAILED`, `NOT_TO_BE_HAD`, or a word of the test's own with a `note`."""
+    """`PASSED`, `FAILED`, `NOT_TO_BE_HAD`, or a test-specific result explained in `note`."""
     messages: int | None = None
-    """Messages that the client was told are stored. None in the counts: does not apply."""
+    """Messages acknowledged to the client. For all counts, None means not applicable."""
     kills: int | None = None
     """Leaders killed meanwhile."""
     lost: int | None = None
@@ -70,7 +70,7 @@ class Row:
 
 
 recorded: list[Row] = []
-"""By this process."""
+"""The rows recorded by this process."""
 
 
 def _line(row: Row) -> str:
@@ -78,10 +78,10 @@ def _line(row: Row) -> str:
 
 
 def record(row: Row) -> Row:
-    """Keep a row and print it; returns it, for the assertions that follow."""
+    """Save and print a row, and return it for the assertions that follow."""
     recorded.append(row)
     TABLE.parent.mkdir(parents=True, exist_ok=True)
-    # One write of one line: suites that run at the same time do not mix theirs.
+    # Write the line in one call, so that concurrent suites do not interleave.
     with TABLE.open("a", encoding="utf-8") as file:
         file.write(_line(row))
     sys.stdout.write("\n" + " ".join(f"{key}={value}" for key, value in asdict(row).items() if value not in (None, "")))
@@ -89,7 +89,7 @@ def record(row: Row) -> Row:
 
 
 def read(path: Path | None = None) -> list[Row]:
-    """The newest row of each (client, version, feature), sorted."""
+    """Return the newest row of each (client, version, feature), sorted."""
     path = path or TABLE
     lines = path.read_text(encoding="utf-8").splitlines() if path.exists() else []
     return _newest(Row(**json.loads(line)) for line in lines)
@@ -101,7 +101,7 @@ def _newest(rows: Iterable[Row]) -> list[Row]:
 
 
 def clear() -> None:
-    """Forget all rows: a full run of the suite begins with this."""
+    """Delete all rows. A full run of the suite starts with this."""
     TABLE.unlink(missing_ok=True)
 
 
@@ -112,7 +112,7 @@ _HEAD = (
 
 
 def markdown(rows: Iterable[Row]) -> str:
-    """The table, repeated names left out."""
+    """Return the full table, omitting repeated names."""
     lines = [*_HEAD]
     before: tuple[str, str] = ("", "")
     for row in rows:
@@ -129,7 +129,7 @@ def markdown(rows: Iterable[Row]) -> str:
 
 
 def summary(rows: Iterable[Row]) -> str:
-    """One line for each version of a client."""
+    """Return a table with one line for each version of a client."""
     lines = ["| client | version | passed | messages | kills | lost |", "|---|---|---:|---:|---:|---:|"]
     for (client, version), found in groupby(rows, lambda row: (row.client, row.version)):
         each = [row for row in found if row.result != NOT_TO_BE_HAD]
@@ -153,7 +153,7 @@ def publish(rows: Iterable[Row], document: Path = DOCUMENT, results: Path = RESU
 
 
 def section(rows: Sequence[Row]) -> str:
-    """The summary with its markers."""
+    """Return the summary with its markers."""
     return f"{BEGIN}\n\n{summary(rows)}\n{END}"
 
 

@@ -1,6 +1,6 @@
-"""Accounts, and TLS where the client has it, with other people's clients and tools, unchanged, and with ours.
+"""Accounts, and TLS where supported, with unmodified third-party clients and tools and with trimq's client.
 
-Each sends 10,000 messages and consumes them while three leaders are killed; mqadmin also runs the accounts.
+Each client sends and consumes 10,000 messages while three leaders are killed. mqadmin also manages the accounts.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ ACCOUNT, TLS = ", with an account", ", with an account over TLS"
 
 @contextmanager
 def guarded(home: Path, monkeypatch: pytest.MonkeyPatch, how: str = ACCOUNT, **more: str) -> Iterator[LocalCluster]:
-    """A cluster with one account, for which the environment signs; over TLS nothing else is spoken."""
+    """Start a cluster with one account, whose credentials are put in the environment. With TLS, plaintext is refused."""
     monkeypatch.setenv("TRIMQ_USER", ADMIN["user"])
     monkeypatch.setenv("TRIMQ_SECRET", ADMIN["secret"])
     settings = {"aclEnable": "true", "initAuthenticationUser": '{{"username":"{user}","password":"{secret}"}}'}
@@ -131,7 +131,7 @@ def test_mqadmin_runs_accounts_and_its_messages_stay(
         acked = len(re.findall(r"(?m)^broker-\S+\s+\d+\s+true\s", tool.of("ran")[-1]["output"]))
         there = sum(len(places) for places in stored(cluster.namesrv_address, "checks").places.values())
         read = _invoke(tool, ["consumeMessage", "-t", "checks", "-c", str(2 * MESSAGES), "-n", cluster.namesrv_address])
-        # It sends one message object again and again: after a send without an answer, the next one is its repeat.
+        # The tool resends one message object, so after a lost response the next send is deduplicated as a retry.
         count_repeats(cluster, repeats)
         again = sum(one for seen in repeats.values() for one, later in pairwise([*seen, 0]) if later < one)
         lost = max(0, acked - again - min(there, read.count("MSGID: ")))
@@ -152,7 +152,7 @@ def test_mqadmin_runs_accounts_and_its_messages_stay(
 
 
 def count_repeats(cluster: LocalCluster, found: dict[str, list[int]]) -> None:
-    """Note what each replica counts now; it begins at 0 when its process does."""
+    """Record each replica's duplicate counter, which resets to 0 when its process restarts."""
     login = base64.b64encode("{user}:{secret}".format(**ADMIN).encode()).decode()
     for node, group in product(cluster.nodes, cluster.groups):
         host, _, port = cluster.client_address(node, group).partition(":")
@@ -166,7 +166,7 @@ def count_repeats(cluster: LocalCluster, found: dict[str, list[int]]) -> None:
 
 
 async def until_stored(namesrv: str, topic: str, count: int) -> None:
-    """Wait until the topic's queues have so many messages."""
+    """Wait until the topic's queues hold `count` messages."""
     with trio.fail_after(200):
         async with trimq.connect(namesrv) as mq, mq.pull() as reader:
             while sum([(await reader.bounds(queue))[1] for queue in await reader.queues(topic)]) < count:  # noqa: ASYNC110
@@ -176,7 +176,7 @@ async def until_stored(namesrv: str, topic: str, count: int) -> None:
 @pytest.mark.parametrize("how", [ACCOUNT, TLS], ids=["account", "tls"])
 @pytest.mark.parametrize("module", ["client4", "client55"])
 def test_java_logs_in(module: str, how: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Over TLS it checks the server."""
+    """Over TLS, the client verifies the server's certificate."""
     built()
     with (
         guarded(tmp_path, monkeypatch, how) as cluster,

@@ -15,7 +15,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 @pytest.fixture(scope="module")
 def promtool() -> str:
-    """The installed one, or Debian's. That is only unpacked, since installing it would start a server."""
+    """The installed promtool, or Debian's. The package is only unpacked, because installing it would start a server."""
     home = ROOT / ".interop" / "prometheus"
     unpacked = home / "usr/bin/promtool"
     if not shutil.which("promtool") and not unpacked.exists() and shutil.which("apt-get"):

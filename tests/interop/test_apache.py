@@ -1,8 +1,8 @@
-"""Our client library against Apache RocketMQ 4.9 and 5.x: the matrix that Apache's client runs against us.
+"""trimq's client library against Apache RocketMQ 4.9 and 5.x, with the matrix that Apache's client runs on trimq.
 
-Two masters and a name server, from Maven Central, on loopback. In the middle of each row one broker is killed (kill -9)
-and comes back: Apache has no failover without more machinery, so our client goes to the other broker, or waits. Apache
-does not know our sequences, so a send whose answer is lost may be stored twice: counted, not a failure.
+Two masters and a name server from Maven Central run on loopback. In the middle of each row, one broker is killed (kill
+-9) and restarted. This setup has no failover, so the client uses the other broker or waits. RocketMQ ignores trimq's
+sequence numbers, so a send whose response is lost may be stored twice, which is counted but is not a failure.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 
 
 class At:
-    """One row's place of work."""
+    """The context in which one row runs."""
 
     def __init__(self, servers: Apache, client: trimq.Client, producer: trimq.Producer, topic: str) -> None:
         self.servers = servers
@@ -44,7 +44,7 @@ class At:
         self.errors = 0
 
     async def outage(self) -> None:
-        """broker-b dies and comes back."""
+        """Kill broker-b and restart it."""
         self.kills += 1
         await trio.to_thread.run_sync(self.servers.kill, "broker-b")
         await trio.sleep(DOWN_S)
@@ -63,7 +63,7 @@ class At:
         )
 
     async def until_stored(self, send: Callable[[], Awaitable[object]]) -> None:
-        """Send until it is stored; count what the application would have seen."""
+        """Retry a send until it is stored, counting the errors that the application would see."""
         while True:
             try:
                 await send()
@@ -73,7 +73,7 @@ class At:
                 await trio.sleep(0.1)
 
     async def send_all(self, count: int, *tags: str, **fields: Any) -> None:
-        """One by one, with an outage in the middle."""
+        """Send messages one at a time, with an outage in the middle."""
         async with trio.open_nursery() as nursery:
             for number in range(count):
                 if number == count // 2:
@@ -82,7 +82,7 @@ class At:
                 await self.until_stored(lambda message=message: self.producer.send(message))  # type: ignore[misc]
 
     async def found(self, count: int, *, lost: int | None = None) -> Found:
-        """What was sent against what stands in the queues, those of a broker that is coming back too."""
+        """Compare what was sent with the contents of the queues, including those of a restarting broker."""
         await trio.to_thread.run_sync(self.servers.wait_ready)
         there = await trio.to_thread.run_sync(stored, self.servers.namesrv, self.topic)
         found = Found(messages=count, errors=self.errors)
@@ -98,7 +98,7 @@ class At:
 
 
 async def until(holds: Callable[[], bool]) -> None:
-    """Wait up to a minute: what does not come then is counted as lost."""
+    """Wait up to a minute for the condition. Whatever is still missing then counts as lost."""
     with trio.move_on_after(60):
         while not holds():  # noqa: ASYNC110  (other tasks and another process make it true)
             await trio.sleep(0.1)
@@ -123,7 +123,7 @@ async def batches(at: At) -> Found:
 
 
 async def stream(at: At) -> Found:
-    """What a stream could not settle it tells at its end; a message of unknown outcome is sent again, as the same."""
+    """A stream reports unsettled messages when it ends. Those with an unknown outcome are resent with the same id."""
     sent = {message.id: message for message in (at.message(number) for number in range(1000))}
     refused = 0
     async with trio.open_nursery() as nursery:
@@ -140,7 +140,7 @@ async def stream(at: At) -> Found:
                     unknown = sent[error.id]
                     await at.until_stored(lambda unknown=unknown: at.producer.send(unknown))  # type: ignore[misc]
                 elif isinstance(error, TrimqError):
-                    refused += 1  # surely not stored, and the application was told
+                    refused += 1  # definitely not stored, and reported as such
                 else:
                     raise
     found = await at.found(1000)
@@ -194,7 +194,7 @@ def pushing(
     readers: int = 1,
     **options: Any,
 ) -> Callable[[At], Awaitable[Found]]:
-    """A push consumer (or several, broadcasting) and what it got of what was sent. Any: options of subscribe."""
+    """Return a row that checks what a push consumer, or several broadcast ones, receive. Options go to `subscribe`."""
 
     async def row(at: At) -> Found:
         got: list[Counter[str]] = [Counter() for _ in range(readers)]
@@ -299,7 +299,7 @@ async def assigned(at: At) -> Found:
 
 
 async def _polled(consumer: trimq.PullConsumer, count: int) -> list[str]:
-    """Until so many different ones came: a broker that has just started may send some again."""
+    """Poll until `count` distinct messages arrive. A restarted broker may deliver some twice."""
     got: dict[str, None] = {}
     with trio.move_on_after(60):
         while len(got) < count:
@@ -335,7 +335,7 @@ async def timer(at: At) -> Found:
 
 
 async def refused(at: At) -> Found:
-    """A 4.9 broker would deliver at once what shall come later: our client says so, and nothing is stored."""
+    """A 4.9 broker would deliver a timer message at once, so trimq's client refuses to send it."""
     found = Found()
     for fields in ({"at": datetime.now(UTC) + timedelta(seconds=6)}, {"delay": timedelta(seconds=6)}):
         with pytest.raises(BadRequest, match="use delay_level"):
@@ -393,7 +393,7 @@ FEATURES: dict[str, Callable[[At], Awaitable[Found]]] = {
     "timer messages": timer,
 }
 OLDER: dict[str, Callable[[At], Awaitable[Found]]] = {"timer messages": refused}
-"""What another answer is right for at 4.9."""
+"""The rows whose expected behaviour differs on 4.9."""
 ROWS = [(m, f) for m in ("server4", "server5") for f in FEATURES]
 
 

@@ -1,4 +1,4 @@
-"""Our JavaScript client in headless Chromium, through the WebSocket gateways of a cluster whose leaders are killed."""
+"""trimq's JavaScript client in headless Chromium, over WebSocket, against a cluster whose leaders are killed."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""rocketmq-dashboard and rocketmq-exporter: programs that are built from source, not published.
+"""rocketmq-dashboard and rocketmq-exporter are not published, and can only be built from source.
 
-Should they appear on Maven Central, this test says so, and their pages and metrics want rows of their own. Until then
-what they ask is covered by mqadmin, whose admin library (5.x) the dashboard uses: `test_mqadmin.py`.
+This test reports if they appear on Maven Central, in which case their pages and metrics need rows of their own. Until
+then `test_mqadmin.py` covers their requests, because the dashboard uses mqadmin's 5.x admin library.
 """
 
 from __future__ import annotations

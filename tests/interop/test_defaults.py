@@ -114,7 +114,7 @@ def test_a_spring_application_sends_and_listens(starter: Foreign, namesrv: str, 
 
 
 def wait_until_reading(job: Program, namesrv: str) -> None:
-    """A job skips what was sent before it began to read a queue: send a word to all 8 until it counts 8."""
+    """Send a word to all 8 queues until the job counts 8. It skips what was sent before it started reading a queue."""
     for attempt in range(WAIT_S // 3):
         send(namesrv, "lines", [f"probe{attempt}"] * 8)
         if (counted := f"(key=probe{attempt}, value=8)") in job.deliveries({counted}, 3):

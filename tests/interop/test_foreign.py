@@ -1,8 +1,9 @@
-"""Clients in other languages, unchanged, against three Raft groups whose leaders are killed: Go, Node.js, native C++.
+"""Unmodified Go, Node.js and native C++ clients against three Raft groups whose leaders are killed.
 
-Each sends 10,000 messages and another one of its kind pushes them, with three `kill -9` of leaders meanwhile. Lost is
-what the client was told is stored and no queue holds; twice, what stands in the queues more than once. The errors that
-reached the application are counted: with a failover shorter than a client's patience there should be none.
+Each client sends 10,000 messages, and a push consumer of the same client reads them, while three leaders are killed
+with `kill -9`. A message is lost if it was acknowledged but is in no queue, and duplicated if it is stored more than
+once. Errors that reach the application are counted. There should be none if a failover is shorter than the client's
+timeouts.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def test_ten_thousand_messages_and_three_leader_kills(client: Foreign, tmp_path:
 
 
 def send_and_push(client: Foreign, command: list[str], cluster: LocalCluster, home: Path, how: str = "") -> None:
-    """Both at once, with kills; writes the two rows, whose features end with `how`."""
+    """Send and consume concurrently while leaders are killed. Record both rows, with `how` appended to their features."""
     namesrv, topic = cluster.namesrv_address, "foreign"
     create_topic(namesrv, topic)
     killer = Killer(cluster)

@@ -18,7 +18,7 @@ _SERVICE = "/apache.rocketmq.v2.MessagingService/"
 
 
 def _fields(message: Any) -> Any:
-    """Without the texts of statuses, and with a checksum for a body."""
+    """Return a message's fields without status texts, and with a checksum in place of a body."""
 
     def clean(value: Any) -> Any:
         if isinstance(value, list):

@@ -11,7 +11,8 @@ from tests.interop.differential.transcript import ABSENT, Difference
 
 PAGE = Path(__file__).parents[3] / "docs" / "protocol.md"
 Row = list[list[str]]
-"""For each part of a `Difference`, the patterns of which one must match. Without any, every value but an absent one."""
+"""For each part of a `Difference`, patterns of which one must match. An empty list matches any value that is present.
+"""
 
 
 def listed() -> list[Row]:
@@ -32,7 +33,7 @@ def unlisted(rows: Sequence[Row], found: Sequence[Difference]) -> list[Differenc
 
 
 def gone(rows: Sequence[Row], found: Sequence[Difference]) -> list[tuple[str, list[str]]]:
-    """Each pattern that no difference needs, with the requests of its row."""
+    """Return each pattern that matches no difference, with the requests of its row."""
     return [
         (pattern, row[0])
         for row in rows

@@ -53,7 +53,7 @@ class Server:
     def __call__(
         self, name: str, code: int, body: object = b"", /, *, only: Callable[[Any], object] | None = None, **ext: object
     ) -> Command:
-        """Without a name, nothing is recorded. `only` selects the part of a JSON body that the script determines."""
+        """Send a request and record its response if it has a name. `only` selects the deterministic part of its body."""
         fields = {
             key: str(it).lower() if isinstance(it, bool) else str(it) for key, it in ext.items() if it is not None
         }
@@ -84,7 +84,7 @@ def _message(record: Record) -> dict[str, object]:
 
 
 def _ours(key: str) -> Callable[[Any], object]:
-    """Of a list or table of names, those that the script made."""
+    """Return a function that reduces a list or table of names to those that the script created."""
 
     def select(body: Any) -> object:
         return sorted(name for name in body[key] if name.startswith("d-"))
@@ -93,7 +93,7 @@ def _ours(key: str) -> Callable[[Any], object]:
 
 
 def _by_queue(body: Any) -> object:
-    """A table whose keys are queues, which the two write differently."""
+    """Normalize a table keyed by queues, which the two servers format differently."""
     queues = {key: json.loads(key) for key in body["offsetTable"]}
     return {f"{mq['topic']}/{mq['queueId']}": body["offsetTable"][key] for key, mq in queues.items()}
 
@@ -120,7 +120,7 @@ class Script:
     def send(
         self, name: str, topic: str, body: bytes = b"body", /, code: int = Code.SEND_MESSAGE_V2, **changes: Any
     ) -> Command:
-        """Lower-case letters change fields of the header; other keywords are properties."""
+        """Send a message. Lower-case letters as keywords override header fields, and other keywords are properties."""
         own = {key: str(changes.pop(key)) for key in list(changes) if len(key) > 1}
         text = properties.format({"UNIQ_KEY": unique_id(name), "WAIT": "true", **own})
         header = {"a": "d-producers", "b": topic, "c": "TBW102", "d": 4, "e": 0, "f": 0, "g": now_ms(), "h": 0}
@@ -473,5 +473,5 @@ class Script:
 
 
 def _position(sent: Command) -> int:
-    """The position in the log, which ends the broker's id of a message."""
+    """Return the message's log position, which is the last part of its offset id."""
     return int(sent.ext["msgId"][-16:], 16)

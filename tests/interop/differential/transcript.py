@@ -36,7 +36,7 @@ def flatten(value: object, path: str = "") -> Iterator[tuple[str, str]]:
 
 
 def differences(apache: Transcript, trimq: Transcript) -> list[Difference]:
-    """Where the codes differ, the other fields are not compared."""
+    """Compare two transcripts. If the response codes differ, the other fields are not compared."""
     assert list(apache) == list(trimq)
     found = []
     for request, theirs in apache.items():
