@@ -1,4 +1,4 @@
-"""The examples for frameworks, while the leader is killed: each message once in the result."""
+"""The framework examples produce each message's result exactly once while the leader is killed."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_celery(python: Path, mq_cluster: ClusterThread, tmp_path: Path) -> None
 
 @pytest.fixture
 def postgres(tmp_path: Path) -> Iterator[str]:
-    """A PostgreSQL of this test's own: its server does not run as root."""
+    """A private PostgreSQL server for this test. It cannot run as root."""
     if shutil.which("initdb") is None:
         pytest.skip("needs PostgreSQL's server: apt install postgresql")
     port, data = free_port(), tmp_path / "data"

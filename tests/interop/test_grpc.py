@@ -24,15 +24,15 @@ from tests.interop.test_accounts import ACCOUNT, guarded
 from trimq.cli import main
 
 MESSAGES = 2_500
-"""Of each kind."""
+"""Messages of each kind."""
 KILLS = 3
 GROUPS = 16
 """Message groups of the FIFO messages."""
 KINDS = {"normal": "normal", "fifo": "FIFO", "delay": "delayed", "transaction": "transactions with check"}
 SIGNS = "rocketmq-client-nodejs (npm, gRPC)"
-"""One client does it all with an account."""
+"""The client that runs with an account."""
 SILENT_S = 120
-"""A consumer that gets nothing for so long has missed the rest: what a killed node gave out is back in a minute."""
+"""A consumer that is idle this long has missed the rest, since a killed node's leases expire within a minute."""
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
 
 
@@ -45,7 +45,7 @@ class Flow:
         self._rolled_back = set(bodies(MESSAGES)[2::4] if self.kind == "transaction" else ())
         self._notes: list[str] = []
         self.kills = 0
-        """While the producer was sending."""
+        """Leaders killed while the producer was sending."""
         home.mkdir()
         create_topic(namesrv, self.kind)
         self._how = "push" if client.push and self.kind in ("normal", "fifo") else "simple"
@@ -72,7 +72,7 @@ class Flow:
             self._notes.append(f"{self._client.deaf}, so a second producer answered the last checks")
 
     def validate(self) -> list[Row]:
-        """When the consumer has everything, or gets nothing more."""
+        """Wait until the consumer has everything or goes idle, and return the rows."""
         sent = set(bodies(MESSAGES)) - self._failed - self._rolled_back
         got = self._consumer.deliveries(sent, SILENT_S)
         there = stored(self._namesrv, self.kind)
@@ -111,7 +111,7 @@ class Flow:
 
 
 def _in_order(found: Iterable[str]) -> bool:
-    """Within each message group."""
+    """Return whether each message group is in order."""
     groups: dict[int, list[int]] = defaultdict(list)
     for body in found:
         number = int(body.removeprefix("body-"))

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(1800)]
 
 
 def run(*command, cwd=None, **environment):
-    """Compiling is for `deploy/wheels.py` to test."""
+    """Run a command without compiling the extensions, which `deploy/wheels.py` tests."""
     environment = {**os.environ, "TRIMQ_PURE": "1", **environment}
     return subprocess.run(command, cwd=cwd, env=environment, stdout=subprocess.PIPE, text=True, check=True).stdout
 

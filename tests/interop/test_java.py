@@ -1,8 +1,8 @@
-"""RocketMQ's own Java client (4.9 and 5.x), unchanged, against three Raft groups whose leaders are killed meanwhile.
+"""RocketMQ's unmodified Java client (4.9 and 5.x) against three Raft groups whose leaders are killed.
 
-One row of the compatibility table per feature. Each feature runs with a `kill -9` of a leader in the middle; the last
-rows are the long ones: 10,000 messages sent and pushed with three kills. What the client was told is compared with what
-our own client finds in the queues.
+Each feature is one row of the compatibility table, and runs with a `kill -9` of a leader in the middle. The last rows
+are longer: 10,000 messages are sent and consumed with three kills. The client's acknowledgements are compared with what
+trimq's client finds in the queues.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(1260)]
 
 
 class Bench:
-    """One version of the client at one cluster."""
+    """One version of the client against one cluster."""
 
     def __init__(self, java: Driver, cluster: LocalCluster) -> None:
         self.java = java
@@ -50,14 +50,14 @@ class Bench:
         return made
 
     def while_sending(self, program: Program, count: int, kills: int = 1) -> None:
-        """Kill leaders at equal distances while a program says how far it is."""
+        """Kill leaders at even intervals of the progress that a program reports."""
         for number in range(kills):
             at = count * (number + 1) // (kills + 1)
             program.until("sent", 120, lambda each, at=at: each["count"] >= at)  # type: ignore[misc]
             self.killer.kill()
 
     def send(self, topic: str, bodies: list[str], *, tags: tuple[str, ...] = ("TagA",)) -> None:
-        """With our own client, one leader killed in the middle."""
+        """Send with trimq's client, and kill one leader in the middle."""
         half = len(bodies) // 2
         bench.send(self.namesrv, topic, bodies[:half], tags=tags)
         self.killer.kill()
@@ -80,7 +80,7 @@ def sending(mode: str, count: int) -> Callable[[Bench], Found]:
         found.expect(not wrong, f"{len(wrong)} messages with other keys or tags than sent")
         if mode == "oneway" and found.lost:
             found.notes.append(f"{found.lost} lost: a oneway send is not acknowledged")
-            # What it sends to those groups until it hears of the next leader, in its own time; and what was under way.
+            # It may lose what was in flight, and what it sends to those groups until it learns of the next leader.
             held = count // 2 * at.killer.led // len(at.cluster.groups) + count // 12
             found.expect(found.lost <= held, f"more oneway messages lost than the dead leader was sent: {held}")
             found.lost = 0
@@ -92,7 +92,7 @@ def sending(mode: str, count: int) -> Callable[[Bench], Found]:
 
 
 def _in_order(there: Stored) -> bool:
-    """First copies of each key's messages (number modulo 4) rise inside their queue."""
+    """Return whether the first copies of each key's messages (number modulo 4) are in order in their queue."""
     for order in there.order.values():
         last: dict[int, int] = {}
         for body in dict.fromkeys(order):
@@ -104,7 +104,7 @@ def _in_order(there: Stored) -> bool:
 
 
 ROUTE_POLL_MS = {"client4": 30_000, "client5": 0}
-"""How long a client may go on pulling from a leader that is gone: 5.x asks for the route when it cannot connect."""
+"""How long a client may keep pulling from a dead leader. 5.x refreshes the route when it cannot connect."""
 
 
 def delay_levels(at: Bench) -> Found:
@@ -206,7 +206,7 @@ def pushing(command: str, count: int, **options: object) -> Callable[[Bench], Fo
 
 
 def _rising(consumer: Program) -> bool:
-    """Per queue, what comes for the first time comes in the order of offsets."""
+    """Return whether each queue's first deliveries are in offset order."""
     newest: dict[tuple[str, int], int] = defaultdict(lambda: -1)
     for each in consumer.of("got"):
         queue = (each["broker"], each["queue"])
@@ -248,7 +248,7 @@ def tags(at: Bench) -> Found:
 def sql(at: Bench) -> Found:
     count, topic = 300, at.topic("sql")
     wanted = {f"body-{n}" for n in range(count) if 10 <= n < 200 and n % 2 == 0}
-    # Numbers begin at 0 again in each half that `send` sends: half is 150.
+    # Numbers restart at 0 in each half of 150 messages that `send` sends.
     wanted = {f"body-{n}" for n in range(count) if n % 150 >= 10 and n % 150 < 120 and n % 2 == 0}
     consumer = at.java.start(
         "push",
@@ -301,7 +301,7 @@ def dead_letters(at: Bench) -> Found:
 def pop(at: Bench) -> Found:
     count, topic = 300, at.topic("pop")
     group = f"{topic}-readers"
-    warm = at.java.start("push", topic=topic, group=group, count=1, seconds=1, linger_ms=0)  # makes the group
+    warm = at.java.start("push", topic=topic, group=group, count=1, seconds=1, linger_ms=0)  # creates the group
     warm.done(60)
     at.java.start("pop-mode", topic=topic, group=group).done(60)
     consumer = at.java.start(
@@ -390,7 +390,7 @@ def test_a_feature_with_a_leader_killed_in_the_middle(
 
 @pytest.mark.parametrize("module", ["client4", "client5"])
 def test_with_one_replica_group_nothing_is_stored_twice(module: str, benches: Callable[[str, int], Bench]) -> None:
-    """Java's own retry goes to another broker; with one group there is none, and the log recognises the message."""
+    """Java retries at another broker. With one replica group there is none, so the retry is deduplicated."""
     _row(module, "send + push, 10,000, one group", 1, long, benches)
 
 
@@ -407,12 +407,12 @@ def _row(
 
 
 def measured(at: Bench, feature: str, measure: Callable[[Bench], Found]) -> None:
-    """Measure it, write its row, and fail for what is wrong."""
+    """Run a measurement, record its row, and fail if it found a problem."""
     kills = at.killer.kills
     found = Found()
     try:
         found = measure(at)
-    except BaseException as problem:  # whatever ended it: a row that did not come to its end has not passed
+    except BaseException as problem:  # a row that did not finish has failed, whatever the cause
         found.problems.append(f"{type(problem).__name__}: {problem}".partition("\n")[0])
         raise
     finally:

@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(3600)]
 
 
 def out_of_order(bodies: list[str]) -> int:
-    """The lite topics in which a message came after a later one. A message may come twice in a row."""
+    """Count the lite topics with reordered messages. A message may be delivered twice in a row."""
     steps = defaultdict(list)
     for body in bodies:
         name, step = body.split("-")

@@ -36,10 +36,10 @@ def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def mqadmin(cluster: LocalCluster, tmp_path: Path) -> Iterator[Tool]:
-    """It has made the topic. One process for all commands: a new one would start when the sends are over."""
+    """A running mqadmin that has created the topic. It is reused, because a new JVM would start after the sends end."""
     with java_home.driver("client5", cluster.namesrv_address, tmp_path) as java:
         tool = java.admin()
-        _invoke(tool, ["topicList", "-n", java.namesrv])  # loading its classes counts against the first request's time
+        _invoke(tool, ["topicList", "-n", java.namesrv])  # warm up: class loading counts against the first timeout
 
         def run(line: str) -> None:
             declared = _invoke(tool, [*line.split(), "-t", TOPIC, "-n", java.namesrv])
@@ -95,7 +95,7 @@ def test_javas_transactions_end_in_the_group_that_has_them(
         there = stored(cluster.namesrv_address, TOPIC)
         assert there.bodies == {f"body-{n}" for n in range(60) if n % 3 != 1}
         assert not there.twice_in_one_group
-        if module == "client4":  # Java 5 finds no broker for its own decision: all wait for the check
+        if module == "client4":  # Java 5 finds no broker for its own decision, so all wait for the check
             assert {each["number"] % 3 for each in program.of("checked")} == {2}
 
 

@@ -1,7 +1,7 @@
-"""The gateway path: a web server that logs its requests through lua-resty-rocketmq, as Apache APISIX does.
+"""A web server that logs its requests through lua-resty-rocketmq, as Apache APISIX does.
 
-nginx and its Lua module are Debian's. The client is in no registry but LuaRocks; where that is not to be had, a
-checkout of its repository can be named by TRIMQ_LUA_RESTY_ROCKETMQ.
+nginx and its Lua module come from Debian. The client is published only on LuaRocks. If that is unavailable, set
+TRIMQ_LUA_RESTY_ROCKETMQ to a checkout of its repository.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.interop, pytest.mark.timeout(1380)]
 
 
 def library() -> tuple[Path, str]:
-    """Where the client is, and its version. Raises `NotToBeHad`."""
+    """Return the client's path and version. Raises `NotToBeHad`."""
     places = [os.environ.get("TRIMQ_LUA_RESTY_ROCKETMQ"), "/usr/local/share/lua/5.1", "/usr/share/lua/5.1"]
     for place in (Path(each) for each in places if each):
         if (place / "lib" / "resty" / "rocketmq").is_dir():
@@ -49,7 +49,7 @@ def library() -> tuple[Path, str]:
 
 @contextmanager
 def nginx(directory: Path, client: Path, namesrv: str, topic: str) -> Iterator[int]:
-    """A running web server; its port."""
+    """Start a web server and yield its port."""
     debian_packages("nginx-light", "libnginx-mod-http-lua", "lua-cjson", program="nginx")
     port = free_port()
     text = (HERE / "nginx.conf").read_text()
@@ -77,7 +77,7 @@ def nginx(directory: Path, client: Path, namesrv: str, topic: str) -> Iterator[i
 
 
 class Load:
-    """Requests from several visitors at once; each is one message."""
+    """Concurrent HTTP requests, each of which produces one message."""
 
     def __init__(self, port: int) -> None:
         self.acked: list[str] = []
@@ -107,7 +107,7 @@ class Load:
                 time.sleep(0.01)
 
     def reached(self, count: int) -> None:
-        """Wait until so many requests were answered."""
+        """Wait until `count` requests have been served."""
         while len(self.acked) + len(self.errors) < count:
             assert any(thread.is_alive() for thread in self._threads)
             time.sleep(0.02)

@@ -1,4 +1,4 @@
-"""The manual as a site, and its blocks typed into a machine whose network is nothing but a loopback of its own."""
+"""Builds the manual's site, and runs its code blocks in a network namespace that has only loopback."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def local(text: str) -> str:
 
 
 class Machine:
-    """A home folder and a network namespace, so that commands have the ports that the manual names."""
+    """A home folder and a network namespace, so that commands can use the ports that the manual names."""
 
     def __init__(self, home: Path, stack: ExitStack) -> None:
         self.home = home
@@ -65,14 +65,14 @@ class Machine:
         self._inside = ["nsenter", "--user", "--net", "--preserve-credentials", "-t", str(holder.pid)]
 
     def start(self, line: str) -> subprocess.Popen[str]:
-        """In a terminal of its own, until the test ends."""
+        """Run a command in the background until the test ends."""
         command = [*self._inside, "bash", "-ec", "\n".join([*self._exports, f"exec {local(line)}"])]
         process = self._stack.enter_context(subprocess.Popen(command, cwd=self.home, stdout=subprocess.PIPE, text=True))
         self._stack.callback(process.kill)
         return process
 
     def run(self, *lines: str) -> str:
-        """What they print; each has to succeed."""
+        """Run commands that must succeed, and return their output."""
         printed = ""
         for line in lines:
             if line.startswith("export "):
@@ -84,7 +84,7 @@ class Machine:
         return printed
 
     def until(self, line: str, pattern: str) -> None:
-        """Repeat a command until it prints that."""
+        """Repeat a command until its output matches `pattern`."""
         deadline = time.monotonic() + WITHIN_S
         while not re.search(pattern, printed := self.start(line).communicate()[0], re.DOTALL):
             assert time.monotonic() < deadline, printed
@@ -95,7 +95,7 @@ class Machine:
         return self.home / "trimq"
 
     def online(self, script: str, folder: Path) -> None:
-        """Outside the namespace, where the package registry is. Compiling is for `deploy/wheels.py` to try."""
+        """Run a script outside the namespace, to reach the package registry. `deploy/wheels.py` tests compilation."""
         environment = {**os.environ, "PATH": self._path, "TRIMQ_PURE": "1"}
         subprocess.run(["bash", "-ec", script], cwd=folder, env=environment, check=True)
 
@@ -187,7 +187,7 @@ def test_a_cluster_gets_tls_and_accounts(machine: Machine) -> None:
 def test_a_topic_is_limited_and_purged(machine: Machine) -> None:
     machine.standalone()
     limit, purge = RETENTION.lines
-    machine.run("trimq send clicks lamp", limit, f"{purge} --yes")  # nobody is there to be asked
+    machine.run("trimq send clicks lamp", limit, f"{purge} --yes")  # there is no terminal to confirm on
     assert "lamp" not in machine.run("trimq consume clicks --no-follow")
 
 

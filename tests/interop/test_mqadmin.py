@@ -1,4 +1,4 @@
-"""mqadmin of RocketMQ 4.9 and 5.x, unchanged: every command, one after the other, at a cluster in which a leader dies.
+"""Every command of the unmodified mqadmin of RocketMQ 4.9 and 5.x, against a cluster in which a leader is killed.
 
 `docs/mqadmin.md` is generated from the same list of commands and expected results.
 """
@@ -27,7 +27,7 @@ from trimq.wire.command import Command as TrimqCommand
 ENDLESS_MS = 6_000
 COUNT = 40
 USER, SECRET = "rootroot", "s3cret-of-root"
-"""The account that the last commands make. Everybody signs from the start, which nobody minds."""
+"""The account that the last commands create. All requests are signed from the start, which is harmless."""
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(1380)]
 
 
@@ -117,7 +117,7 @@ def _invoke(tool: Program, line: list[str], *, endless: bool = False) -> str:
 
 
 def _prepare(java: Driver, cluster: LocalCluster, home: Path) -> dict[str, str]:
-    """A topic with messages in every queue, a consumer that has read them and stays, a producer that stays."""
+    """Create a topic with messages in every queue, and leave a producer and an up-to-date consumer running."""
     topic, group = "orders", "billing"
     create_topic(cluster.namesrv_address, topic)
     consumer = java.start("push", topic=topic, group=group, count=10_000, seconds=400)
@@ -148,7 +148,7 @@ def _done(program: Program) -> Program:
 
 
 def _await_client(cluster: LocalCluster, group: str, client_id: str) -> None:
-    """A broker that was started anew knows a consumer with its next heartbeat: within 30 s."""
+    """Wait up to 30 s for the consumer's next heartbeat, which registers it with a restarted broker."""
 
     async def main() -> None:
         with trio.fail_after(45):

@@ -1,7 +1,7 @@
-"""Four kinds of clients in one consumer group: remoting (Go), gRPC (Java), WebSocket and plain (ours).
+"""Four kinds of clients in one consumer group: remoting (Go), gRPC (Java), and trimq's over WebSocket and TCP.
 
-All read one topic at the same time while leaders are killed. Lost is what is stored and no member saw; each kind has to
-have its share.
+All read one topic while leaders are killed. A stored message that no member received counts as lost, and each kind of
+client must receive a share.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ KILLS = 3
 SENDERS = 32
 GROUP = "readers"
 SETTLE_S = 15
-"""Members hear of each other, gRPC's when they ask next."""
+"""Time for the members to rebalance. gRPC members do so at their next assignment query."""
 LATE_S = 65
-"""Deliveries are counted for so much longer: what lost its acknowledgement comes again after a minute."""
+"""Extra time for counting deliveries. A message whose acknowledgement was lost is redelivered after a minute."""
 pytestmark = [pytest.mark.interop, pytest.mark.timeout(900)]
 
 
 class Ours:
-    """Our own client in a thread, by whatever address it is given."""
+    """trimq's client in a thread, connected to the given address."""
 
     def __init__(self, address: str, topic: str) -> None:
         self._address, self._topic = address, topic

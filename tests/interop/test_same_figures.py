@@ -1,6 +1,6 @@
-"""What `trimq admin` says is what was sent, and what RocketMQ's own mqadmin says of the same cluster.
+"""`trimq admin` and RocketMQ's mqadmin report the same, correct values for one cluster.
 
-Every version of mqadmin is held to the same expected figures.
+Every version of mqadmin is checked against the same expected values.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def reported(namesrv: str, line: str) -> Any:  # Any: what JSON holds
 
 
 def rows(tool: Program, namesrv: str, line: str, pattern: str) -> list[tuple[str, ...]]:
-    """The rows of mqadmin's table that fit, sorted."""
+    """Return the rows of mqadmin's table that match `pattern`, sorted."""
     output = _invoke(tool, [*line.split(), "-n", namesrv])
     found = sorted(match.groups() for match in re.finditer(pattern, output, re.MULTILINE))
     assert found, output
@@ -43,7 +43,7 @@ def rows(tool: Program, namesrv: str, line: str, pattern: str) -> list[tuple[str
 
 
 async def fill(namesrv: str) -> None:
-    """Thirty messages over the queues of two brokers; a group has finished the first of each queue."""
+    """Send thirty messages to the queues of two brokers, and let a group finish the first of each queue."""
     async with trimq.connect(namesrv) as mq, mq.pull("readers") as reader:
         await mq.admin.create_topic("T", queues=2, groups=["broker-a", "broker-b"])
         queues = await reader.queues("T")

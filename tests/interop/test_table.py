@@ -48,7 +48,7 @@ def test_a_document_without_markers_is_left_alone(tmp_path: Path) -> None:
 
 
 def test_the_document_is_as_the_suite_writes_it() -> None:
-    """A line that was changed by hand shows here."""
+    """Detects manual edits to the generated table."""
     assert table.section(table.read(table.RESULTS)) in table.DOCUMENT.read_text(encoding="utf-8")
 
 

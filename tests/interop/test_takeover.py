@@ -1,4 +1,4 @@
-"""Out of a real Apache RocketMQ into a cluster of ours: by files, and by following it while its clients run."""
+"""Migration from a real Apache RocketMQ to trimq, by backup and restore, and by mirroring under load."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def servers(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Apache]:
 
 
 class Load:
-    """Producers that note what was acknowledged, and a consumer that notes what it finished."""
+    """Producers that record what was acknowledged, and a consumer that records what it finished."""
 
     def __init__(self, namesrv: str) -> None:
         self.namesrv = namesrv

@@ -1,4 +1,4 @@
-"""A new leader's view, made by scanning, is the state that applying the same log would give."""
+"""The view that a new leader builds by scanning equals the state that applying the same log would give."""
 
 from __future__ import annotations
 
@@ -72,15 +72,15 @@ def test_a_scan_gives_what_applying_gives_wherever_it_begins_and_whatever_is_app
         uniq = get_property(record.properties, b"UNIQ_KEY")
         if uniq:
             key = id_key(record.topic, uniq, record.reconsume_times)
-            # The overlay may know more than the window: it does not turn generations.
+            # The overlay may hold more ids than the window, because it does not rotate generations.
             assert after.state.id_window.get(key) in (None, view.find_id(key))
 
-    # What is in flight becomes applied: the overlays are empty then, and the view still says the same.
+    # Once the in-flight entries are applied, the overlays are empty and the view is unchanged.
     follower.apply()
     assert_view_is(view, after.state, after.queues.ends)
     assert view.producers.own_count == view.tables.topic_names.own_count == 0
 
-    # And the new leader goes on where the old one stopped.
+    # The new leader continues where the old one stopped.
     follower.put(topic=b"t0", queue_id=0, uniq=b"new")
     follower.flush()
     assert follower.records()[-1].properties == b"UNIQ_KEY\x01new\x02"

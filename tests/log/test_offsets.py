@@ -1,4 +1,4 @@
-"""Consumer offsets: the rules of what is taken, one test each, and when an answer comes."""
+"""Consumer offset commits: one test for each acceptance rule, and the timing of responses."""
 
 from __future__ import annotations
 
@@ -108,7 +108,7 @@ def test_beyond_the_end_in_the_leader_view_is_refused(replica: Replica) -> None:
     with pytest.raises(Refused) as refused:
         commit(replica, 11)
     assert refused.value.code == ResponseCode.SYSTEM_ERROR
-    replica.put()  # not even taken yet, but its offset is given
+    replica.put()  # still in the open batch, but its offset is assigned
     commit(replica, 11)
     replica.flush()
     assert stored(replica) == 11

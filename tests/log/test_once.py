@@ -1,4 +1,4 @@
-"""Stored once: the table of producer sequences row by row, the id window, and answers that wait for the first copy."""
+"""Deduplication: each rule for producer sequences, the id window, and responses that wait for the first copy."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def place(response: Command) -> tuple[str, str, int]:
     return response.ext["queueId"], response.ext["queueOffset"], parse_offset_message_id(ids[0])[1]
 
 
-# --- producer sequences: applied or not, the table answers alike
+# --- producer sequences: the same results whether or not the entry is applied
 
 
 @pytest.mark.parametrize("applied", [True, False], ids=["applied", "in flight"])
@@ -119,7 +119,7 @@ class TestSequences:
 
     def test_a_send_that_was_given_up_is_stale_when_it_comes_late(self, replica: Replica, applied: bool) -> None:
         numbered(replica, Client(), 0)
-        numbered(replica, Client(), 2, floor=2)  # 1 was given up
+        numbered(replica, Client(), 2, floor=2)  # 1 was abandoned
         self.settle(replica, applied)
         assert refusal(replica, 1, floor=0) == (ResponseCode.STALE_SEQUENCE, "3")
 
@@ -162,7 +162,7 @@ def test_a_duplicate_shares_the_fate_of_the_first_copy(replica: Replica) -> None
     numbered(replica, again, 0)
     replica.settle(UNKNOWN)
     assert [response.code for response in again.take()] == [ResponseCode.SYSTEM_ERROR]
-    numbered(replica, again, 0)  # its ticket has given up: now only the applied state says more
+    numbered(replica, again, 0)  # its outcome is unknown, so only the applied state can decide
     assert again.got == []
     replica.apply()
     assert [response.code for response in again.take()] == [0]
@@ -214,7 +214,7 @@ def test_a_producer_without_a_floor_cannot_fill_the_memory(replica: Replica) -> 
 
 
 def lost(replica: Replica, **fields: object) -> None:
-    """A send whose client never hears of it: its connection breaks before the answer."""
+    """Send a message whose connection breaks before the response."""
     client = Client()
     replica.put(client, **fields)
     client.close()
@@ -224,7 +224,7 @@ def test_a_foreign_repeat_is_answered_with_the_first_copy(replica: Replica, capl
     again = Client()
     caplog.set_level(logging.INFO)
     lost(replica, uniq=b"ID1", queue_id=1)
-    replica.put(again, uniq=b"ID1", queue_id=3, born_ms=5)  # another queue and born time: as Java's retry
+    replica.put(again, uniq=b"ID1", queue_id=3, born_ms=5)  # another queue and born time, like Java's retry
     replica.flush()
     (response,) = again.take()
     (record,) = replica.records()
@@ -281,7 +281,7 @@ def test_batch_elements_are_judged_one_by_one(replica: Replica) -> None:
     assert [response.ext.get("dup") for response in again.take()] == ["1"]
 
 
-# --- what needs the disk
+# --- cases that read the disk
 
 
 async def run_lookups(replica: Replica) -> None:
@@ -399,7 +399,7 @@ async def test_sends_held_by_a_lookup_are_lost_with_the_term(replica: Replica) -
     replica.put(client, uniq=b"N2", sequence=(PID, 0, 2, 1))
     replica.admission.leader_term.end_term()
     assert [response.code for response in client.take()] == [ResponseCode.SERVICE_NOT_AVAILABLE] * 2
-    replica.elect(scan=False)  # everything is applied: nothing to scan, and a loop runs already
+    replica.elect(scan=False)  # nothing to scan, and Trio is already running
     await run_lookups(replica)
     assert client.got == []
 

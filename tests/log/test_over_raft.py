@@ -1,7 +1,8 @@
-"""The admission in three replicas that really replicate: leaders die, lose their unsynced bytes, come back.
+"""Admission on three replicating nodes whose leaders crash, lose unsynced data and restart.
 
-Real Raft, CommitLogs, intakes and states; network and disks in memory. What is checked is what a client is promised:
-every value with an OK is in the log, once, in order, where its answer said; offsets that were told never go back.
+Raft, the CommitLogs, the admissions and the states are real, and the network and disks are in memory. The tests check
+the client's guarantees: every acknowledged value is in the log once, in order, at the position in its response, and
+reported offsets never decrease.
 """
 
 from __future__ import annotations
@@ -99,7 +100,7 @@ class AdmissionCluster(Cluster):
         super().__init__(nursery, ("n0", "n1", "n2"), ("g",), seed)
         self.machines = {name: AdmissionMachine(self, name) for name in self.names}
         self.statistics: list[AdmissionStatistics] = []
-        """Of every life of every replica."""
+        """The statistics of every incarnation of every replica."""
 
     def members(self) -> list[Member]:
         machines = [machine for machine in self.machines.values() if isinstance(machine, AdmissionMachine)]
@@ -139,16 +140,16 @@ async def running(seed: int) -> AsyncIterator[AdmissionCluster]:
 
 
 class Producer:
-    """A numbered producer without patience: at most 16 unsettled, repeated every few milliseconds, answered or not."""
+    """A producer with sequence numbers and up to 16 messages in flight, which it resends every few milliseconds."""
 
     def __init__(self, find: Callable[[], Member | None]) -> None:
         self.find = find
         self.count = 1 << 30
-        """Goes on to here; set it to where it stands, and it ends there."""
+        """The number of messages to send. Set it to the current count to stop the producer."""
         self.floor = 0
         self.reached = 0
         self.places: dict[int, tuple[int, int]] = {}
-        """Sequence → (queue offset, position) as the OK said."""
+        """The (queue offset, position) in the acknowledgement of each sequence number."""
         self._client = Client()
         self._sent: dict[int, int] = {}
 
@@ -184,7 +185,7 @@ class Producer:
 
 
 async def commit_offsets(cluster: AdmissionCluster, reported: list[int], producer: Producer) -> None:
-    """A consumer that commits what it has surely seen and keeps what was told to be stored."""
+    """Commit offsets of acknowledged messages, and record the commits that were confirmed."""
     while True:
         await trio.sleep(0.03)
         leader = cluster.admitting()

@@ -1,7 +1,7 @@
-"""Runs of plain sends: the quick way stores, answers and remembers what the way of a single send does, byte for byte.
+"""The fast path for runs of plain sends gives the same log, responses and state as the single-send path.
 
-Two replicas are given the same frames: one serves each by itself, the other takes what it can by the run. Frames are
-drawn so that most are plain and every reason for which one is not occurs.
+Two replicas receive the same frames. One serves each frame separately, and the other uses the fast path where it can.
+Most generated frames are plain, and every reason for leaving the fast path occurs.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ SHORT = WriteOutcome(EntryFate.SHORT, shortfall=Shortfall.FLUSH_SLAVE_TIMEOUT)
 
 
 class OneId:
-    """Always the same: a send that is refused as busy uses up an id where it is judged by itself."""
+    """Always returns the same id, because on the single-send path a send that is refused as busy consumes an id."""
 
     def new_id(self) -> str:
         return "0" * 32
@@ -66,7 +66,7 @@ class OneId:
 
 
 class Server:
-    """One replica with both ways of sending."""
+    """One replica that supports both send paths."""
 
     def __init__(self, *, runs: bool, segment_bytes: int = 16 << 20, window_ms: int | None = None) -> None:
         window = PERIOD_MS if window_ms is None else window_ms
@@ -78,7 +78,7 @@ class Server:
         self.config = local_config(max_message_bytes=3_000)
         self.counters = Counters()
         self.declared: list[str] = []
-        """What was refused."""
+        """The refusals."""
         admission, clock = self.replica.admission, self.replica.clock
         roomy = SimpleNamespace(closed_to_producers=False)
         served = ReplicaContext(
@@ -109,7 +109,7 @@ class Server:
         put_topics(self.replica)
 
     def serve(self, frames: Sequence[bytes]) -> None:
-        """What the dispatcher does with one read."""
+        """Serve the frames of one read, as the dispatcher does."""
         at = 0
         while at < len(frames):
             taken = self._take(self.client, frames, at) if self._take is not None else 0
@@ -124,13 +124,13 @@ class Server:
             at += 1
 
     def reconnect(self, *, lost: bool) -> None:
-        """The client's connection ends; what it heard stays known."""
+        """Replace the client's connection, keeping the responses that it received."""
         self.client.close(lost=lost)
         heard, self.client = self.client.got, Client()
         self.client.got += heard
 
     def state(self) -> dict[str, object]:
-        """Everything that decides what comes next."""
+        """Return all state that affects later sends."""
         replica = self.replica
         view, statistics = replica.admission.view, replica.admission.leader_term.statistics
         return {
@@ -162,7 +162,7 @@ def put_topics(replica: Replica) -> None:
 
 
 FORMS = ("utf8", "escaped", "binary")
-"""Of a header: JSON as Java writes it, JSON in ASCII, and the ROCKETMQ form."""
+"""The header encodings: JSON as Java writes it, ASCII-only JSON, and the ROCKETMQ binary form."""
 
 
 def frame(
@@ -173,7 +173,7 @@ def frame(
     form: str = "utf8",
     **fields: object,
 ) -> bytes:
-    """A send as Java writes it, with these ext fields and header fields instead; None leaves one out."""
+    """Return a send as Java writes it, with these ext and header fields overridden. None omits a field."""
     fill: dict[str, object] = {
         "a": "pg", "b": "orders", "c": "TBW102", "d": "4", "e": "1", "f": "0", "g": "1700000000123", "h": "0",
         "i": "WAIT\x01true\x02", "j": "0", "k": "false", "m": "false", **(ext or {}), **fields,
@@ -249,7 +249,7 @@ ODD_TOP: tuple[Callable[[random.Random], dict[str, object]], ...] = (
 
 
 def batch(rng: random.Random, number: int, *, numbered: bool) -> bytes:
-    """The body of a batch, mostly a plain one."""
+    """Return the body of a batch, usually a plain one."""
     elements = []
     for each in range(rng.choice([1, 2, 5, 32])):
         kind = rng.random()
@@ -273,7 +273,7 @@ def batch(rng: random.Random, number: int, *, numbered: bool) -> bytes:
 
 
 def frames(rng: random.Random, count: int) -> Iterator[bytes]:
-    """Mostly plain sends: foreign ones with and without ids, some repeated, and those of two clients that number."""
+    """Yield mostly plain sends: third-party ones with and without ids, duplicates, and two clients' numbered ones."""
     numbers = {"00000000000000a1": 0, "00000000000000B2": 0}
     made: list[bytes] = []
     kind, form = 0.0, FORMS[0]
@@ -419,7 +419,7 @@ def test_a_whole_read_is_one_answer() -> None:
 
 
 def test_sends_that_are_not_plain_cost_no_look_at_all_that_follow(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client sends a thousand messages again: each is found stored, and none makes the others be read once more."""
+    """A client resends a thousand messages. Each is deduplicated without the following frames being parsed again."""
     server = Server(runs=True)
     given = [frame({"i": f"UNIQ_KEY\x01ID{number}\x02"}) for number in range(1_000)]
     server.serve(given)
@@ -444,7 +444,7 @@ def test_sends_that_are_not_plain_cost_no_look_at_all_that_follow(monkeypatch: p
 
 @pytest.mark.parametrize("cut", range(0, 330, 3))
 def test_a_header_that_is_cut_or_spoiled_is_left_to_the_decoder(cut: int) -> None:
-    """Whatever the bytes: both ways say the same, and nothing is read beyond them."""
+    """For any bytes, both paths agree and neither reads out of bounds."""
     whole = frame(body=b"")
     for spoiled in (
         whole[:cut],
@@ -486,7 +486,7 @@ SPLINTERS = (b'"', b"\\", b"{", b"}", b",", b":", rb"\u0001", rb"\uD800", b"0", 
 
 
 def spoiled(rng: random.Random, whole: bytes) -> bytes:
-    """A frame with a few bytes changed, lost or put in, its header mostly as long as it says."""
+    """Change, delete or insert a few bytes of a frame, usually keeping the header length consistent."""
     raw = bytearray(whole)
     for _ in range(rng.choice([0, 1, 1, 2, 5])):
         at = rng.randrange(len(raw) + 1)
@@ -516,7 +516,7 @@ def test_what_is_taken_for_plain_is_what_the_decoder_reads() -> None:
         if not run.count:
             continue
         plain += 1
-        request = decode_send(one)  # raises for what is no send
+        request = decode_send(one)  # raises if it is not a valid send
         header = request.header
         assert (request.code, header.batch, run.topics) == (310, False, [header.topic.encode()])
         assert header.sequence == (run.sequences()[0] if run.numbered else None)

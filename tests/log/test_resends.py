@@ -1,4 +1,4 @@
-"""When a foreign client's send is a repeat of one that is stored, and when it is a message of its own."""
+"""Distinguishing a third-party client's retry from a deliberate resend of the same message."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def replica() -> Replica:
 
 
 def stored(replica: Replica) -> list[int]:
-    """The queue of every message in the log."""
+    """Return the queue of every message in the log."""
     return [record.queue_id for record in replica.records()]
 
 
@@ -140,7 +140,7 @@ def test_a_oneway_send_is_never_a_repeat_and_is_never_repeated(replica: Replica)
     replica.flush()
     replica.put(Client(), uniq=b"ID", queue_id=1)
     replica.flush()
-    assert stored(replica) == [0, 0, 0]  # the repeat is that of the first one
+    assert stored(replica) == [0, 0, 0]  # the retry matches the first one
 
 
 def test_each_of_several_lost_sends_excuses_one_repeat_of_its_own_queue(replica: Replica) -> None:
@@ -185,7 +185,7 @@ def test_a_new_leader_excuses_one_repeat_of_what_the_old_one_may_not_have_answer
 
 
 def restarted(replica: Replica) -> Replica:
-    """The same log after an outage of the whole group, 62 seconds later."""
+    """Return a replica with the same log, after a 62 s outage of the whole group."""
     after = Replica()
     after.owner.leader = NO_LEADER
     after.clock.now_ms = replica.clock.now_ms + 62_000
@@ -216,7 +216,7 @@ def test_after_an_outage_the_log_says_what_was_answered_before_it(replica: Repli
         replica.put(Client(), uniq=uniq)
         replica.take()
         replica.settle(OK)
-        replica.apply()  # the next entry names this one as committed
+        replica.apply()  # the next entry marks this one as committed
     after = restarted(replica)
     for uniq in (b"X", b"Y", b"Z"):
         after.put(Client(), uniq=uniq)
@@ -257,8 +257,8 @@ def test_a_repeat_that_was_sent_before_the_late_answer_went_out_is_stored_once(r
     wait(replica, 3.2)
     replica.settle()
     replica.apply()
-    replica.put(client, uniq=b"ID", born_ms=start + 3_000)  # crossed the answer
-    replica.put(client, uniq=b"ID", born_ms=start + 3_000)  # the application's next one
+    replica.put(client, uniq=b"ID", born_ms=start + 3_000)  # sent before the response arrived
+    replica.put(client, uniq=b"ID", born_ms=start + 3_000)  # the application's next send
     replica.flush()
     assert [response.ext.get("dup") for response in client.take()] == [None, "1", None]
     replica.put(client, uniq=b"ID", born_ms=start + 3_300)

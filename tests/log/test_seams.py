@@ -1,4 +1,4 @@
-"""The parts that meet in the admission have the shapes they expect of each other. Mostly a statement for mypy."""
+"""The components around the admission satisfy each other's protocols. This is mostly a check for mypy."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sends: what a record looks like, what its answer says, what is refused."""
+"""Admission of sends: the stored record, the response, and validation errors."""
 
 from __future__ import annotations
 

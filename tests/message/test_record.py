@@ -1,4 +1,4 @@
-"""Stored records: round trips, damage, the dispatch walk."""
+"""Stored records: round trips, corruption, and iteration for dispatch."""
 
 from __future__ import annotations
 

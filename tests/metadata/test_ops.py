@@ -1,4 +1,4 @@
-"""The control payload: every op there and back, canonical bytes, and nothing unknown is skipped."""
+"""The control payload: every op round-trips, the encoding is canonical, and unknown data is never skipped."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Pop state as a function of ops: in the applied table and in the leader's view alike, and through a snapshot."""
+"""The same ops give the same pop state in the applied table, in the leader's view, and after a snapshot."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ KEYS = [key_of(TID, queue) for queue in range(3)]
 
 
 def seen(table: PopTable | PopOverlay) -> dict[str, object]:
-    """Everything that others can see."""
+    """Return all externally visible state."""
     return {
         "queues": {
             place: (queue.next, list(queue.rows()), queue.floor)
@@ -43,7 +43,7 @@ def seen(table: PopTable | PopOverlay) -> dict[str, object]:
 
 
 class Writer:
-    """Makes ops as a leader would: of what is there."""
+    """Generates ops that are valid for the current state, as a leader would."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng

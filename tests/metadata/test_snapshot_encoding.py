@@ -1,4 +1,4 @@
-"""Snapshots are written in pieces, and are the same bytes as when written at once."""
+"""A snapshot that is written in chunks has the same bytes as one written at once."""
 
 from __future__ import annotations
 

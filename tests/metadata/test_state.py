@@ -1,4 +1,4 @@
-"""The applied state: a function of the log, whole in its snapshot, loud about what changed."""
+"""The applied state is a function of the log, is fully captured by its snapshot, and reports its changes."""
 
 from __future__ import annotations
 

@@ -100,7 +100,7 @@ def test_the_last_ids_before_a_pause_are_known_after_it() -> None:
     window = IdWindow(period_ms=30_000, count_max=100)
     window.turn(10**12)
     window.enter(1, 100)
-    after = 10**12 + 62_000  # nobody led, or nobody sent
+    after = 10**12 + 62_000  # no leader, or no sends
     window.turn(after)
     window.enter(2, 200)
     copy = IdWindow(period_ms=30_000, count_max=100)
@@ -151,7 +151,7 @@ def test_an_overlay_is_the_dict_that_its_base_will_be(base: dict[int, int], step
             assert overlay.pop(key, None) == model.pop(key, None)
             log.append((index, deed, key, value))
         else:
-            # Entries up to here are applied: the base catches up, the overlay forgets.
+            # Apply the entries so far: the base catches up, and the overlay drops them.
             for _, each, changed, to in log:
                 if each == "put":
                     base[changed] = to

@@ -69,7 +69,7 @@ def register_command(
     compressed: bool = False,
     **ext: str,
 ) -> Command:
-    """A registration as our brokers send it."""
+    """Return a registration as trimq's brokers send it."""
     table = TopicConfigTable(
         dataVersion=DataVersion(stateVersion=term, timestamp=1, counter=counter),
         topicConfigTable={topic: TopicConfig(topicName=topic, readQueueNums=4, writeQueueNums=4) for topic in topics},

@@ -1,4 +1,4 @@
-"""`python -m namesrv` as a process: ready, graceful end, clear refusals."""
+"""`python -m namesrv` as a process: readiness, graceful shutdown and startup errors."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The name server's answers, request by request, without a socket."""
+"""The name server's response to each request, without a socket."""
 
 from __future__ import annotations
 

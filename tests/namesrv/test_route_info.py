@@ -1,4 +1,4 @@
-"""The route table: who is where, who may be id 0, what disappears when."""
+"""The route table: registration, which replica gets broker id 0, and expiry."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The name server on real sockets: connections that end, changes seen by others at once, bad input, key-value file."""
+"""The name server on real sockets: closed connections, visibility of changes, bad input, and the key-value file."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ async def leaders(client: RemotingClient, addr: str, topic: str = "T") -> dict[i
 
 async def eventually_gone(client: RemotingClient, addr: str) -> None:
     with trio.fail_after(5):
-        while await route_of(client, addr, "T") is not None:  # the other socket's end travels at its own pace
+        while await route_of(client, addr, "T") is not None:  # the server sees the other socket close later
             await trio.lowlevel.checkpoint()
 
 
@@ -90,7 +90,7 @@ async def test_bad_bytes_and_unknown_codes_cost_only_their_sender() -> None:
                 try:
                     assert (await stream.receive_some(100))[:11] == declared
                 except OSError:
-                    pass  # reset: what was not read was thrown away
+                    pass  # a reset discarded the unread data
             await stream.aclose()
         assert (await invoke(good, addr, 31_000)).code == 3
         assert await leaders(good, addr) == {0: "10.0.0.1:10911"}

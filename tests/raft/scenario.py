@@ -1,16 +1,16 @@
-"""Scenarios of the Raft core as text: a script, and under each of its commands everything that the replicas put out.
+"""Text scenarios for the Raft core: a script of commands, each followed by the replicas' output.
 
-A line that begins with `>` is a command, a line that begins with `#` a remark; what follows a command, indented, is its
-trace. The files in `scenarios/` are compared exactly, so they pin who says what in which order, how often, and what is
-written before it. They are written anew by
+A line that starts with `>` is a command, and one that starts with `#` is a comment. The indented lines after a command
+are its trace. The files in `scenarios/` are compared exactly, so they pin the order and number of messages and the
+writes that precede them. Regenerate them with
 
     python -m tests.raft.scenario
 
-and then read: a trace that nobody has read proves nothing.
+and review the diff, because an unreviewed trace proves nothing.
 
-Words of the trace: `a -> b` leaves a for b (`x` behind it: the link is cut, it is lost); `a writes ...` is queued for
-the disk of a; `a wrote` is the answer of the disk, and what rode on that write follows; an entry is `index/term`. Beats
-are left out unless a command asks for them (`beats on`).
+In a trace, `a -> b` is a message from a to b, followed by `x` if it is lost to a partition. `a writes ...` is a write
+queued for a's disk. `a wrote` is its completion, followed by the messages that were waiting for it. An entry is written
+`index/term`. Heartbeats are omitted unless the script has `beats on`.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ _KINDS = {
 
 
 class Traced(Cluster):
-    """A cluster that says what it does."""
+    """A cluster that records a trace."""
 
     def __init__(self, *args: object, **options: object) -> None:
         self.out: list[str] = []
@@ -139,17 +139,17 @@ def _content(message: Message) -> str:
 
 
 class ScriptWrong(Exception):
-    """A command asks for what is not there: the script is wrong, or the core does not do what it describes."""
+    """A command cannot be executed. Either the script is wrong, or the core does not behave as it describes."""
 
 
 class Player:
-    """Carries out commands."""
+    """Executes commands."""
 
     def __init__(self) -> None:
         self.cluster: Traced | None = None
 
     def do(self, command: str) -> list[str]:
-        """One command; returns its trace."""
+        """Execute one command and return its trace."""
         words = command.split()
         verb, rest = words[0].replace("-", "_"), words[1:]
         if verb == "nodes":
@@ -247,7 +247,7 @@ class Player:
         cluster.heal()
 
     def _gone(self, cluster: Traced, node: str) -> None:
-        """The node's process died: the others' links to it are refused."""
+        """Simulate the death of the node's process, so that the others' connections to it are refused."""
         for other, replica in cluster.replicas.items():
             if other != node and replica.alive:
                 replica.core.link_down(node, replica.now_ms)
@@ -299,7 +299,7 @@ def _matches(message: Message, which: Sequence[str]) -> bool:
 
 
 def play(text: str) -> str:
-    """The script with the trace that it gives now."""
+    """Run a script and return it with its current trace."""
     player = Player()
     lines: list[str] = []
     for number, line in enumerate(text.splitlines(), 1):
@@ -315,7 +315,7 @@ def play(text: str) -> str:
 
 
 def main() -> None:
-    """Write all scenario files anew."""
+    """Regenerate all scenario files."""
     changed = 0
     for path in sorted(SCENARIOS.glob("*.txt")):
         old = path.read_text()

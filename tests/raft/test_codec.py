@@ -1,4 +1,4 @@
-"""Peer frames and messages: what is sent is what arrives, and any bytes decode or raise CodecError."""
+"""Peer frames and messages round-trip, and arbitrary bytes either decode or raise CodecError."""
 
 from __future__ import annotations
 
@@ -181,8 +181,8 @@ def test_deeply_nested_cbor_is_refused() -> None:
 
 
 def test_a_header_that_repeats_values_by_reference_is_refused() -> None:
-    """The text of an error would be as long as the tree: 2^n values for a few bytes a level."""
-    header = bytes.fromhex("81d81c82d81c820000d81d01")  # [[[0, 0], [0, 0]]], the second pair by its number
+    """An error message would expand the whole tree: 2^n values from a few bytes per level."""
+    header = bytes.fromhex("81d81c82d81c820000d81d01")  # [[[0, 0], [0, 0]]], the second pair by reference
     assert cbor2.loads(header) == [[[0, 0], [0, 0]]]
     with pytest.raises(CodecError, match="is not CBOR"):
         split_frame((2 << 24 | len(header)).to_bytes(4, "big") + header)

@@ -1,4 +1,4 @@
-"""The parts of the driver, one by one: formation, writer, feeder, ticks, messages of repair and installation."""
+"""Unit tests of the driver's parts: formation, writer, feeder, ticks, and repair and installation messages."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ class TestFormation:
 
 @dataclass(frozen=True)
 class Thing:
-    """An entry, as far as these parts look."""
+    """A stub entry with only the fields that these parts use."""
 
     index: int
     term: int = 1
@@ -107,7 +107,7 @@ def things(first: int, last: int, *, size: int = 10) -> list[EntryLike]:
 
 
 class Disk:
-    """A log that writes down what is asked of it."""
+    """A log that records its calls."""
 
     def __init__(self) -> None:
         self.calls: list[str] = []
@@ -117,7 +117,7 @@ class Disk:
         self.suspect = False
         self.delay = 0.01
         self.hands: trio.Nursery | None = None
-        """Who carries out what is begun; without, every write takes the writer's task."""
+        """The nursery that runs `begin_write`. If None, every write goes through the writer's task."""
 
     def begin_write(self, entries: Sequence[EntryLike], done: Callable[[OSError | None], None], *, sync: bool) -> bool:
         if self.hands is None:
@@ -176,7 +176,7 @@ async def hard_state() -> HardStateFile:
 
 
 def nothing() -> None:
-    """Whoever would be told has no part in these tests."""
+    """A callback that these tests do not need."""
 
 
 class TestWriter:
@@ -402,7 +402,7 @@ async def test_a_late_tick_counts_as_one(mock_clock: MockClock) -> None:
 
 
 async def test_a_log_that_is_not_wanted_any_more_is_not_fetched() -> None:
-    """The leader's offer may be older than the installation it asked for."""
+    """The leader's offer may be stale by the time the installation would start."""
     end = EntryId(168, 5, 7, 9000)
     sent: list[int] = []
     requested: list[EntryId] = []

@@ -1,4 +1,4 @@
-"""The hard state survives every crash point, single rotten copies, and says so when it cannot."""
+"""The hard state survives every crash point and any single corrupt copy, and reports when it is lost."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_a_crash_during_a_save_leaves_the_old_or_the_new_state(seed: int) 
     newer = replace(VOTED, term=6, vote="n2")
     await saved(fs, VOTED)
     file = await opened(fs)
-    # The write reaches the cache, its sync never ends: what of it survives is chance.
+    # The write reaches the cache but its sync never completes, so a random part of it survives.
     fs.lying = True
     await file.save(newer)
     fs.lying = False
@@ -81,7 +81,7 @@ async def test_one_rotten_copy_of_the_newest_record_loses_no_vote_and_is_mended(
     file = await opened(fs)
     assert file.state == VOTED
     await file.aclose()
-    # Mended: now the other copy of that slot may rot as well.
+    # The copy is repaired, so the slot's other copy can now be corrupted too.
     fs.flip(PATH, (2 * newest + 1 - copy) * BLOCK_BYTES + 30)
     assert (await opened(fs)).state == VOTED
 

@@ -1,4 +1,4 @@
-"""Nodes that share a key: who is let in, who is told what, and what a stranger gets."""
+"""Peer authentication with a shared key, and what an unauthenticated peer can learn."""
 
 from __future__ import annotations
 
@@ -110,11 +110,11 @@ async def test_a_stranger_learns_nothing_and_the_peer_whose_name_it_uses_does_no
         reader = FrameReader()
         (response,) = reader.feed(await stream.receive_some(10_000))
         assert split_frame(response)[0][1]["groups"] == {}
-        # Its own proof sent back, or that of the other part, is as good as any.
+        # Any wrong proof will do here, including a reflected one.
         await stream.send_all(encode_frame([PROOF, bytes(32)]) + encode_frame([5, "g", "entries"]))
         (response,) = reader.feed(await stream.receive_some(47))
         assert split_frame(response)[0] == [PROOF, b""]
-        await stream.receive_some(10_000)  # why
+        await stream.receive_some(10_000)  # the reason for the refusal
         assert await stream.receive_some(10_000) == b""
         await trio.sleep(5)
         assert (first.events, second.events) == (["up b:1"], ["up a:1"])

@@ -1,4 +1,4 @@
-"""The scenario files say exactly what the core does (see `scenario.py`)."""
+"""The scenario files match the core's behaviour exactly (see `scenario.py`)."""
 
 from __future__ import annotations
 

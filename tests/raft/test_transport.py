@@ -1,4 +1,4 @@
-"""Links between nodes: hello, lanes, garbage, silence, death."""
+"""Links between nodes: the handshake, control and data lanes, garbage input, timeouts and dead peers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ A, B = Address("a", 1), Address("b", 1)
 
 
 class Party:
-    """An endpoint that writes down what happens."""
+    """An endpoint that records its events."""
 
     def __init__(self, name: str, cluster: str = "c") -> None:
         self.name, self.cluster = name, cluster
@@ -206,7 +206,7 @@ async def test_a_mismatch_refuses_that_group_only_and_says_so_once(
         assert not both.a.link(B).send_control("bad", ["beat"])
         assert both.net.connections == 1
         declared = [r.message for r in caplog.records if "cluster differs" in r.message]
-        assert len(declared) <= 4  # each side: its own finding and what the peer said
+        assert len(declared) <= 4  # each side logs its own finding and the peer's
 
 
 async def test_a_link_without_any_agreement_is_closed_and_tried_slowly(
@@ -221,7 +221,7 @@ async def test_a_link_without_any_agreement_is_closed_and_tried_slowly(
 
 
 async def test_a_node_that_two_peers_refuse_tries_slowly_and_says_so_once(autojump_clock, caplog):
-    """As a machine that returns with an empty disk: it has nothing against the others."""
+    """Like a machine that returns with an empty disk, it accepts the others while they refuse it."""
     net, addresses = MemoryNetwork(), [A, B, Address("c", 1)]
     parties = [Party("n0", "another"), Party("n1"), Party("n2")]
 
@@ -350,7 +350,7 @@ async def test_sending_without_a_session_drops(autojump_clock: MockClock) -> Non
 async def test_a_group_that_registers_while_the_hellos_travel_is_introduced_on_that_session(
     autojump_clock: MockClock,
 ) -> None:
-    """The hello was said without it and the session did not exist yet: its introduction used to get lost."""
+    """The hello did not include the group and the session did not exist yet. Its introduction must not be lost."""
     for delay_ms in range(12):
         early, late = (Party("n0"), Party("n1")), (Party("n0"), Party("n1"))
         async with trio.open_nursery() as nursery:

@@ -1,4 +1,4 @@
-"""The page that names the name servers: read by a client, by a broker, and refused when it is no such page."""
+"""Name server discovery over HTTP, by clients and brokers, and the rejection of invalid pages."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ PAGE = "http://10.0.7.1:8080/rocketmq/nsaddr"
 
 
 class Page:
-    """A web server in the world of memory; what it answers can be changed."""
+    """A web server on the in-memory network, whose response the test can change."""
 
     def __init__(self, text: str) -> None:
         self.response = self.saying(text)
@@ -86,7 +86,7 @@ async def test_a_name_server_given_as_a_page_is_told_from_one(autojump_clock: ob
     assert not is_page("10.0.0.1:9876")
     world = World()
     async with serving(world) as page:
-        page.response = b""  # as a name server hangs up on HTTP
+        page.response = b""  # as when a name server closes an HTTP connection
         with pytest.raises(ConnectFailed, match=r"if a name server listens there, write 10.0.7.1:8080 without http://"):
             await fetch_addresses(world.at("10.0.9.9"), "http://10.0.7.1:8080")
 

@@ -1,4 +1,4 @@
-"""The gateway: handshake, origins, limits and signs of life; the other end is trio-websocket, ours, or raw bytes."""
+"""The WebSocket gateway's handshake, origins, limits and keepalives, with trio-websocket, trimq and raw clients."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ async def browser(port: int, origin: str = "") -> AsyncIterator[WebSocketConnect
         try:
             yield socket
         finally:
-            if socket.closed:  # by the server: then trio-websocket leaves the socket open
+            if socket.closed:  # trio-websocket leaves the socket open if the server closed it
                 await socket._stream.aclose()
 
 
@@ -101,7 +101,7 @@ async def test_our_client_speaks_to_it_and_shares_its_connection_limit() -> None
         ("http://LOCALHOST:10915", "localhost:10915", (), True),
         ("http://10.0.0.1:8080", "10.0.0.1:10915", (), False),
         ("http://10.0.0.1:8080", "10.0.0.1:10915", ("http://10.0.0.1:8080/",), True),
-        ("https://mq.example", "mq.example", (), False),  # a name may be rebound: it has to be configured
+        ("https://mq.example", "mq.example", (), False),  # must be configured, because of DNS rebinding
         ("https://mq.example", "mq.example", ("https://MQ.example",), True),
         ("http://mq.example", "10.0.0.1:10915", ("https://mq.example",), False),
         ("https://mq.example.evil", "10.0.0.1:10915", ("https://mq.example",), False),
@@ -158,7 +158,7 @@ async def test_what_is_no_websocket_gets_an_answer(declared: bytes, status: byte
             try:
                 async for data in stream:
                     response += data
-            except trio.BrokenResourceError:  # reset: it had not read all that we sent
+            except trio.BrokenResourceError:  # reset, because the server had unread data
                 pass
         assert response.startswith(b"HTTP/1.1 " + status)
         assert text in response
@@ -199,7 +199,7 @@ async def test_an_oversized_message_is_refused_with_its_reason_and_nobody_else_n
         assert server.statistics().held_bytes == 0
 
 
-# --- On pipes, with a clock that jumps
+# --- On pipes, in virtual time
 
 
 @asynccontextmanager
@@ -241,7 +241,7 @@ async def test_a_client_that_stops_reading_is_not_read_and_bounds_what_is_held(a
             held = server.statistics().held_bytes
             assert limits.queued_low_bytes < held < limits.queued_high_bytes + 2 * limits.read_bytes
             assert sent < 512 * KIB, "the client's own writing stopped: it is the one who waits"
-            # It reads again: everything goes on where it stopped.
+            # The client reads again, and everything resumes where it stopped.
             got = 0
             while got < 1 << 20:
                 ws.receive_data(await end.receive_some(64 * KIB))
@@ -253,7 +253,7 @@ async def test_half_a_message_is_counted_and_ends_after_its_time(autojump_clock:
     async with on_pipes(ServerLimits(half_frame_s=30)) as (network, server, _):
         end, ws = await shake(network)
         await end.send_all(ws.send(BytesMessage(data=request(1, bytes(KIB))[:500], message_finished=False)))
-        # The sweep for time limits belongs to the server's own listener.
+        # The timeout sweep normally runs with the server's own listener, so start it here.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(server._sweep)
             await trio.testing.wait_all_tasks_blocked()

@@ -1,4 +1,4 @@
-"""What one client, one host and all together may take of a server: just below each limit, at it, and just above."""
+"""The server's per-client, per-host and total limits, tested just below, at and just above each limit."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SMALL = ServerLimits(frame_max_bytes=64 * KIB)
 
 
 def sized(size: int) -> bytes:
-    """A request of so many bytes, length word included."""
+    """Return a request of `size` bytes, including its length prefix."""
     return request(7, bytes(size - len(request(7))))
 
 
@@ -42,7 +42,7 @@ async def test_a_frame_above_the_limit_is_answered_and_ends_the_connection(cut: 
         frame = sized(64 * KIB + 1)
         await stream.send_all(frame[:cut])
         await trio.testing.wait_all_tasks_blocked()
-        await stream.send_all(frame[cut:])  # to its end: a client looks for answers only then
+        await stream.send_all(frame[cut:])  # a client reads responses only after sending the whole frame
         (response,) = await read_frames(stream, 1)
         assert (response.opaque, response.code) == (7, ResponseCode.MESSAGE_ILLEGAL)
         assert "over the limit of 65536 bytes (maxFrameSize)" in response.remark
@@ -63,13 +63,13 @@ async def test_a_header_up_to_the_limit_is_served_and_a_longer_one_refused(autoj
 
 
 class Hosts:
-    """Connections from addresses of choice."""
+    """Opens connections from chosen addresses."""
 
     def __init__(self, server: RemotingServer, nursery: trio.Nursery) -> None:
         self._server, self._nursery, self._port = server, nursery, 50_000
 
     async def request(self, host: str, *, stay: bool = True) -> tuple[MemoryStream, Command]:
-        """Connect and send a request; its answer."""
+        """Connect and send a request. Return the stream and the response."""
         stream = self.connect(host)
         await stream.send_all(request(1))
         return stream, (await read_frames(stream, 1))[0]
@@ -101,7 +101,7 @@ async def test_connections_beyond_those_of_all_and_of_one_address_are_told_why(
         assert (await hosts.request("10.0.0.9"))[1].code == 0
         assert server.statistics().refused == 2
 
-        for _ in range(1000):  # a client that tries again and again
+        for _ in range(1000):  # a client that keeps retrying
             await hosts.request("10.0.0.8")
         assert [vars(line)["peer"].partition(":")[0] for line in caplog.records] == ["10.0.0.7", "10.0.0.8"]
         await trio.sleep(60)
@@ -127,7 +127,7 @@ async def test_few_of_the_refused_are_waited_for(autojump_clock: object) -> None
 
 
 class Locked(Echo):
-    """Admits requests with a body only."""
+    """Accepts only requests that have a body."""
 
     def on_frames(self, conn: Connection, frames: Sequence[bytes]) -> bool:
         super().on_frames(conn, frames)
@@ -173,7 +173,7 @@ async def test_a_connection_without_a_request_is_closed_and_one_with_a_late_one_
 async def test_many_that_leave_slow_ones_and_deaf_ones_keep_nothing_of_the_server(
     autojump_clock: object, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The counts behind `python -m tests.drills.connections`."""
+    """A count-based version of `python -m tests.drills.connections`."""
     echo = Echo()
     limits = ServerLimits(queued_high_bytes=8 * KIB, queued_low_bytes=4 * KIB, read_bytes=KIB)
     async with serving(echo, limits) as (network, server), trio.open_nursery() as nursery:
@@ -193,7 +193,7 @@ async def test_many_that_leave_slow_ones_and_deaf_ones_keep_nothing_of_the_serve
         assert held.connections == 41
         assert held.held_bytes <= 20 * 12 * KIB
         nursery.cancel_scope.cancel()
-        for at in range(5):  # the good one goes on, the others are closed
+        for at in range(5):  # the good client continues, and the others are closed
             await trio.sleep(30)
             await good.send_all(request(at))
             await read_frames(good, 1)

@@ -1,4 +1,4 @@
-"""Who sits at the machine."""
+"""Recognising clients on the local machine."""
 
 from __future__ import annotations
 

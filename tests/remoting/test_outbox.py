@@ -1,4 +1,4 @@
-"""Joining and slicing of what waits to be sent."""
+"""Joining and slicing of queued output."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The PROXY protocol: its headers, and whose address a broker then goes by."""
+"""The PROXY protocol: parsing its headers, and which client address the broker then uses."""
 
 from __future__ import annotations
 

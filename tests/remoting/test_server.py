@@ -1,4 +1,4 @@
-"""The server driver on memory streams and a clock that jumps: passes, limits, deadlines, bad clients."""
+"""The remoting server on memory streams, in virtual time: passes, limits, deadlines and misbehaving clients."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KIB = 1024
 
 
 class Echo:
-    """Answers every request with its own body; remembers what the driver called."""
+    """Responds to every request with its own body, and records the server's calls."""
 
     def __init__(self) -> None:
         self.passes: list[int] = []
@@ -60,7 +60,7 @@ async def serving(
 
 
 async def read_frames(stream: MemoryStream, count: int) -> list[Command]:
-    """Read until `count` answers have come."""
+    """Read until `count` responses have arrived."""
     data = b""
     responses: list[Command] = []
     while len(responses) < count:

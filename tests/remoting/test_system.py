@@ -27,7 +27,7 @@ from trimq.wire.command import Command, decode, encode, response_to
 
 
 class Addresses:
-    """Answers each request with the addresses of its connection."""
+    """Responds to each request with the addresses of its connection."""
 
     def on_frames(self, conn: Connection, frames: Sequence[bytes]) -> None:
         for frame in frames:
@@ -86,7 +86,7 @@ async def test_what_was_sent_together_is_read_together_and_the_end_comes_behind_
     with theirs:
         theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
         stream = TrioStream(trio.SocketStream(trio.socket.from_stdlib_socket(ours)))
-        for at in range(0, len(sent), 50_000):  # each piece is one for the reader, too
+        for at in range(0, len(sent), 50_000):  # each chunk is also a separate read
             theirs.sendall(sent[at : at + 50_000])
         got = [await stream.receive_some(120_000), await stream.receive_some(120_000)]
         assert (b"".join(got), [len(data) for data in got]) == (sent, [120_000, 30_000])
@@ -132,7 +132,7 @@ async def test_sockets_send_at_once_and_notice_dead_hosts() -> None:
         while not seen:
             await trio.lowlevel.checkpoint()
         for end in (stream, seen[0]):
-            sock = end._stream.socket  # type: ignore[attr-defined]  # what the protocol hides is what is tested
+            sock = end._stream.socket  # type: ignore[attr-defined]  # this tests a private detail
             assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
             assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
         await stream.aclose()
@@ -164,7 +164,7 @@ def test_a_log_line_ends_with_its_facts() -> None:
 
 @pytest.mark.trio
 async def test_a_refused_connect_is_told_apart() -> None:
-    """Raft takes it as a hint that a peer's process is gone; a bare OSError would hide it."""
+    """Raft treats it as a hint that a peer's process has died, which a bare OSError would hide."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -174,7 +174,7 @@ async def test_a_refused_connect_is_told_apart() -> None:
 
 @pytest.mark.parametrize("backend", ["trio", "asyncio"])
 def test_a_name_that_no_host_can_have_is_an_oserror(backend: str) -> None:
-    """Whoever connects goes on with the next address."""
+    """The caller then tries the next address."""
 
     async def body() -> None:
         with pytest.raises(OSError, match="is no host name"):
@@ -190,7 +190,7 @@ async def test_a_server_is_not_bound_to_a_name_that_no_host_can_have() -> None:
 
 
 class Mailbox:
-    """Says nothing by itself."""
+    """A service that never responds by itself."""
 
     def __init__(self) -> None:
         self.conn: Connection | None = None
@@ -206,7 +206,7 @@ class Mailbox:
 
 @asynccontextmanager
 async def talking(limits: ServerLimits | None = None) -> AsyncIterator[tuple[Connection, trio.SocketStream]]:
-    """A connection at a server, and its client."""
+    """Yield a server-side connection and its client's stream."""
     mailbox = Mailbox()
     async with trio.open_nursery() as nursery:
         server = RemotingServer(mailbox, limits=limits or ServerLimits())
@@ -232,7 +232,7 @@ async def test_an_answer_goes_out_before_any_task_runs() -> None:
 
 @pytest.mark.trio
 async def test_what_does_not_go_out_at_once_follows_in_order() -> None:
-    """Ten megabytes to a client that does not read yet: the socket takes some, the writer the rest."""
+    """Send 10 MB to a client that is not reading yet. The socket accepts part of it, and the writer queues the rest."""
     async with talking(ServerLimits(queued_max_bytes=64 << 20, held_max_bytes=64 << 20)) as (conn, client):
         frames = [bytes([number % 251]) * (1 + number * 131 % 5_000) for number in range(4_000)]
         for number, frame in enumerate(frames):
@@ -259,7 +259,7 @@ async def test_a_connection_that_broke_is_found_by_the_writer() -> None:
 
 
 class InParts(Addresses):
-    """Echoes bodies, in parts of as many bytes as the request's code says; 0: whole."""
+    """Echoes bodies in chunks whose size is the request's code, or whole for code 0."""
 
     def on_frames(self, conn, frames):
         for request in map(decode, frames):

@@ -1,4 +1,4 @@
-"""Frames in WebSocket messages: the codec as a value, and our two ends on pipes."""
+"""Remoting frames in WebSocket messages: the pure codec, and trimq's client and server on pipes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ KIB = 1024
 
 
 def connected() -> tuple[WSConnection, WSConnection]:
-    """Client and server behind their handshake."""
+    """Return a client and a server that have completed their handshake."""
     client, server = WSConnection(ConnectionType.CLIENT), WSConnection(ConnectionType.SERVER)
     server.receive_data(client.send(Request(host="h", target="/")))
     list(server.events())
@@ -31,7 +31,7 @@ def connected() -> tuple[WSConnection, WSConnection]:
 
 
 def frame(size: int, filled: bytes = b"x") -> bytes:
-    """A frame of `size` bytes, length word included."""
+    """Return a frame of `size` bytes, including its length prefix."""
     return (size - 4).to_bytes(4, "big") + filled * (size - 4)
 
 

@@ -62,7 +62,7 @@ class ReplicatorNode(Machine):
                         await nursery.start(self._run_group, node, group)
                     task_status.started()
         except* OSError:
-            if not self._scope.cancel_called:  # else the last words of a process that was killed
+            if not self._scope.cancel_called:  # a killed process's I/O errors are expected
                 raise
         finally:
             self.replicas.clear()
@@ -95,7 +95,7 @@ class ReplicatorNode(Machine):
             await self._run_group(node, group, task_status=trio.TASK_STATUS_IGNORED)
 
     async def _join(self, replicator: RaftReplicator, group: str) -> None:
-        """What a broker does through the name server: an empty master founds, an empty slave asks the master."""
+        """Do what a broker does through the name server: an empty master forms the group, and an empty slave joins it."""
         while True:
             await trio.sleep(0.05)
             others = [r.replicator for r in self.cluster.replicas(group) if r.replicator is not replicator]
@@ -119,9 +119,9 @@ class Cluster:
         self.config_cluster = "test"
         self.strategy = "raft"
         self.ha: dict[str, object] = {}
-        """HaConfig's fields, where they are not the defaults."""
+        """Overrides of `HaConfig` fields."""
         self.reopens = False
-        """Whether a group that ended is opened again, as a broker does."""
+        """Whether a group that stopped is reopened, as a broker does."""
         self.machines = {name: ReplicatorNode(self, name) for name in names}
 
     def config(self, name: str, group: str) -> GroupConfig:
@@ -168,12 +168,12 @@ class Cluster:
         return [machine.replicas[group] for machine in self.machines.values() if group in machine.replicas]
 
     def leader(self, group: str) -> Replica | None:
-        """The ready leader of the highest term."""
+        """Return the ready leader with the highest term, if any."""
         ready = [r for r in self.replicas(group) if r.replicator.is_ready]
         return max(ready, key=lambda r: r.replicator.role.term, default=None)
 
     def isolate(self, replica: Replica) -> None:
-        """Cut a replica's machine off from all others."""
+        """Partition a replica's machine from all others."""
         name = replica.replicator.node_id
         self.net.cut(name, [other for other in self.names if other != name])
 
@@ -193,7 +193,7 @@ class Cluster:
         return found[0]
 
     async def settled(self, group: str, seconds: float = 5.0) -> None:
-        """All running replicas have dispatched the same log."""
+        """Wait until all running replicas have dispatched the same log."""
 
         def equal() -> bool:
             replicas = self.replicas(group)
@@ -228,12 +228,12 @@ async def cluster(
 
 
 def copy_of(disk: MemoryFileSystem) -> dict[str, bytes]:
-    """All files as they are now: a backup, or a snapshot of a virtual machine."""
+    """Return a copy of all files, like a backup or a snapshot of a virtual machine."""
     return {path: disk.content(path) for path in disk.paths()}
 
 
 def bring_back(disk: MemoryFileSystem, copy: dict[str, bytes]) -> None:
-    """The disk holds the copy again, and nothing else."""
+    """Replace the disk's contents with the copy."""
     for path in disk.paths():
         if path not in copy:
             disk.remove(path)

@@ -1,7 +1,7 @@
-"""A small store and a small source of entries: real parts in few lines, for tests of the replicators.
+"""A minimal store and entry source, for tests of the replicators.
 
-The store is a real CommitLog over a file system in memory with a dispatcher that keeps what it saw. The source puts
-one payload into one record and tells what became of it.
+The store is a real CommitLog on an in-memory file system, with a dispatcher that records its entries. The source puts
+each payload into one record and reports its outcome.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def payloads(entry: Entry) -> list[bytes]:
 
 
 class SmallStore:
-    """`ReplicatedStore`: dispatching means appending to `applied`."""
+    """A `ReplicatedStore` that dispatches by appending to `applied`."""
 
     def __init__(self, fs: MemoryFileSystem, log: CommitLog) -> None:
         self.fs = fs
@@ -114,7 +114,7 @@ class SmallTaken:
 
 
 class SmallSource:
-    """`EntrySource`: `put` admits one payload."""
+    """An `EntrySource` whose `put` admits one payload."""
 
     def __init__(self) -> None:
         self.owner: SourceOwner | None = None

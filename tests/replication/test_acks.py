@@ -1,4 +1,4 @@
-"""What a Raft replica tells the producers of entries that it proposed: pure, with the log's terms as a list."""
+"""The pure rules for the outcome that a Raft replica reports for the entries that it proposed."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from broker.replication.base import NO_LEADER, EntryFate
 from broker.replication.proposals import by_commit
 
 TERMS = [0, 1, 1, 3, 3]
-"""By index. Entry 4 is not committed."""
+"""The term of each index. Entry 4 is not committed."""
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""A Raft group of one: what its disk has is committed, whatever the disk does. Stores of before it was Raft's open."""
+"""A single-replica Raft group commits whatever is on its disk, despite disk faults, and opens pre-Raft stores."""
 
 from __future__ import annotations
 
@@ -296,7 +296,7 @@ async def test_what_a_power_cut_took_under_asynchronous_flush_stops_nothing(auto
 async def test_a_power_cut_under_asynchronous_flush_and_load_leaves_no_damage(autojump_clock: MockClock) -> None:
     fs = memory_fs(19)
     async with running(fs, flush_sync=False, segment_bytes=32 << 20) as r:
-        for megabytes in (10, 18):  # the first make the background grow, and sync, the file to its end
+        for megabytes in (10, 18):  # the first round makes the background task extend and sync the whole file
             for number in range(4 * megabytes):
                 assert r.source.put(b"%d" % number + bytes(250_000))
                 await trio.sleep(0.001)
@@ -307,7 +307,7 @@ async def test_a_power_cut_under_asynchronous_flush_and_load_leaves_no_damage(au
 
 
 async def old_store(seed: int, payloads: Sequence[bytes]) -> MemoryFileSystem:
-    """As a version before the group of one was Raft's wrote it: all in term 1, no votes, no notes of members."""
+    """Return a store as pre-Raft single replicas wrote it: all in term 1, with no votes and no member notes."""
     fs = memory_fs(seed)
     async with open_commit_log(fs) as log:
         detail = GroupDetail(strategy="local", segment_bytes=SEGMENT_BYTES)

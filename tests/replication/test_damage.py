@@ -1,4 +1,4 @@
-"""Rot in a replica's log: noticed, never served, never counted, mended from the peers, byte for byte."""
+"""Corruption in a replica's log is detected, never served or counted, and repaired exactly from its peers."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def followers(c: Cluster, leader: Replica) -> list[ReplicatorNode]:
 
 
 def same_logs(c: Cluster) -> bool:
-    """All good prefixes are equal, byte for byte."""
+    """Return whether the intact prefixes of all logs are byte-identical."""
     contents = []
     for machine in c.machines.values():
         end = machine.replicas["g"].store.log.last.end
@@ -64,7 +64,7 @@ async def test_a_flipped_bit_found_at_start_is_mended_from_the_peers(autojump_cl
         await c.settled("g", 20)
         assert applied(replica)[-1] == b"meanwhile"
         if replica.store.log.fault is None and not same_logs(c):
-            # Below the marks' floor a start does not read bodies: the first reader finds it.
+            # Recovery does not read bodies below the marks' floor, so the first reader finds the corruption.
             with pytest.raises(Exception, match="checksum"):
                 await read_all(replica)
             await c.until(lambda: replica.store.log.fault is None and same_logs(c), 20)
@@ -115,7 +115,7 @@ async def test_a_leader_that_finds_rot_stops_leading_and_comes_back_whole(autoju
 
 
 async def elected_on_a_cold_log(c: Cluster) -> Replica:
-    """A replica that has just been elected and reads, from its disk, the log that it has not applied yet."""
+    """Return a newly elected replica that is reading its unapplied entries from disk."""
     leader = await c.ready("g")
     replica = followers(c, leader)[0].replicas["g"]
     replica.store.held = True
@@ -128,7 +128,7 @@ async def elected_on_a_cold_log(c: Cluster) -> Replica:
     read = group.storage.read
 
     async def read_in_a_thread(first: int, last: int) -> Sequence[EntryLike]:
-        """As on a real disk: the call ends although its caller was cancelled. Slow, one entry at a time."""
+        """Read slowly, one entry at a time, and finish even if the caller is cancelled, as a real disk would."""
         with trio.CancelScope(shield=True):
             await trio.sleep(0.002)
             return await read(first, first)
@@ -186,7 +186,7 @@ async def test_while_it_is_damaged_a_replica_counts_for_nothing(autojump_clock: 
         assert replica.replicator.status().health is StorageHealth.DAMAGED
         await other.start()
         await trio.sleep(0.2)
-        # The other follower was down; it holds the whole log as well and can mend the victim.
+        # The other follower was down. It also has the whole log and can repair the victim.
         await c.until(lambda: replica.store.log.fault is None, 10)
         await c.ready("g", besides=leader.replicator.node_id)
 
@@ -198,7 +198,7 @@ async def test_a_hole_at_the_end_is_filled_with_what_is_committed(autojump_clock
         await victim.kill()
         disk = victim.disks["g"]
         newest = max(p for p in log_files(victim) if any(disk.content(p)[4096:]))
-        # The newest segment's bytes are gone from a point on, though later entries had been acknowledged.
+        # The end of the newest segment is lost, although its entries had been acknowledged.
         content = disk.content(newest)
         disk.replace(newest, content[:70_000] + b"\xaa" * 30_000 + content[100_000:])
         await victim.start()
@@ -212,9 +212,9 @@ async def test_a_hole_at_the_end_is_filled_with_what_is_committed(autojump_clock
 async def suspect_and_behind(
     c: Cluster, *, noticed: bool, power_cut: bool
 ) -> tuple[ReplicatorNode, ReplicatorNode, bytes]:
-    """A message that the leader and one follower acknowledged; the leader is gone, the message rots at the follower.
+    """Store a message on the leader and one follower, then take the leader down and corrupt the follower's copy.
 
-    Returns the leader's and the follower's machine and the message. The third replica is up and never had it.
+    Return the leader's machine, the follower's machine and the message. The third replica is up and never had it.
     """
     leader = await filled(c)
     victim, other = followers(c, leader)
@@ -249,8 +249,10 @@ async def suspect_and_behind(
 async def test_rot_that_looks_like_a_torn_write_elects_nobody_who_lacks_what_was_acknowledged(
     autojump_clock: MockClock, noticed: bool, power_cut: bool
 ) -> None:
-    """Found by the simulation (seed 7406 at fcc9d47): the newest acknowledged record rots, a sector of zeros in it
-    makes it look torn to the next recovery, and the replica would vote without it."""
+    """The newest acknowledged record is corrupted, and a sector of zeros makes it look torn to the next recovery.
+
+    The replica must not vote without it.
+    """
     async with cluster() as c:
         gone, victim, message = await suspect_and_behind(c, noticed=noticed, power_cut=power_cut)
         await gone.start()
@@ -321,7 +323,7 @@ async def test_a_failed_disk_stops_the_replica_from_acknowledging_and_ends_the_g
 
 
 async def test_a_failed_disk_is_tried_again_soon_where_another_replica_leads(autojump_clock: MockClock) -> None:
-    """Until it is back the group is a replica short: the next failure would stand it still."""
+    """Until it is back the group is one replica short, and the next failure would stop it."""
     async with cluster() as c:
         leader = await filled(c)
         victim = followers(c, leader)[0]
@@ -336,7 +338,7 @@ async def test_a_failed_disk_is_tried_again_soon_where_another_replica_leads(aut
 async def test_a_disk_that_fails_in_the_background_ends_the_group_for_reopening_without_any_write(
     autojump_clock: MockClock,
 ) -> None:
-    """Found by the simulation (seed 1115): the file made ahead could not be written, and nobody looked again."""
+    """If the preallocated segment cannot be written, the replica must try again later."""
     async with cluster() as c:
         leader = await filled(c)
         victim = followers(c, leader)[0]

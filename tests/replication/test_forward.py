@@ -1,4 +1,4 @@
-"""Forwarding to the leader and parking while nobody leads."""
+"""Forwarding requests to the leader, and holding them while there is none."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Client:
 
 
 class Host:
-    """A group whose leader and links the test decides."""
+    """A replica whose leader and links the test controls."""
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -145,7 +145,7 @@ async def test_parked_requests_are_served_here_when_this_replica_is_elected() ->
         a.forwarder.submit(frame, client)
     a.leads = True
     a.forwarder.leader_changed()
-    assert not a.served  # elected, its view not complete yet
+    assert not a.served  # elected, but its view is not complete yet
     a.lead()
     assert [frame for _peer, frame in a.served] == frames(3)
     assert len(client.got) == 3
@@ -156,7 +156,7 @@ async def test_a_replica_that_was_removed_keeps_nobody_waiting() -> None:
     client = Client()
     a.forwarder.submit(b"parked", client)
     a.gone = True
-    a.leader = KnownLeader(b.name, "", 1)  # its successor: a hint for clients, no place to forward to
+    a.leader = KnownLeader(b.name, "", 1)  # its successor: a hint for clients, not a forwarding target
     a.forwarder.leader_changed()
     assert a.forwarder.submit(b"late", client)
     pump(a, b)
@@ -250,7 +250,7 @@ async def test_an_answer_of_an_earlier_life_of_the_link_reaches_nobody() -> None
         host.forwarder.link_changed(other, up=False)
         host.forwarder.link_changed(other, up=True)
     assert client.got == [b"unknown:old-"]
-    fresh = Forwarder(a)  # the other side's process began anew: its numbers begin at 1 again
+    fresh = Forwarder(a)  # the peer restarted, so its numbers start at 1 again
     a.forwarder = fresh
     fresh.submit(b"new-", client)
     pump(a, b)
@@ -277,7 +277,7 @@ async def test_a_forwarded_request_is_never_forwarded_again() -> None:
     c = Host("c")
     b.links["c"] = c
     a.follow(b)
-    b.follow(c)  # a still believes in b, which follows c by now
+    b.follow(c)  # a still follows b, which now follows c
     client = Client()
     a.forwarder.submit(b"once", client)
     pump(a, b, c)

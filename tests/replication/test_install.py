@@ -1,4 +1,4 @@
-"""A replica that entries cannot help gets a peer's files."""
+"""A replica that cannot catch up from log entries installs a peer's files."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def retain(replica: Replica) -> None:
 
 
 async def behind(c: Cluster, victim: ReplicatorNode, leader: Replica) -> None:
-    """Stop a follower, move on, and let everybody else forget what it lacks."""
+    """Stop a follower, write more entries, and make all other replicas delete the ones that it lacks."""
     await victim.kill()
     await fill(leader, 60, first=100)
     await trio.sleep(0.5)
@@ -51,11 +51,11 @@ async def test_a_follower_whose_entries_are_gone_is_installed_and_catches_up(aut
         assert len(applied(replica)) == 70
         assert victim.failures == ["installed from a peer; the store is opened anew"]
         assert "install/manifest" not in victim.disks["g"].paths()
-        # It counts again: with the other follower gone, the leader goes on with it.
+        # It counts towards the quorum again: the leader continues with it while the other follower is down.
         other = next(m for m in followers(c, leader) if m is not victim)
         await other.kill()
         await put_all(await c.ready("g"), [b"after"])
-        # And it knows its members after another restart.
+        # Its membership survives another restart.
         await victim.kill()
         await victim.start()
         await c.ready("g")

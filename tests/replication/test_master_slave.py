@@ -1,4 +1,4 @@
-"""Master and slaves over real cores, drivers and logs: joining, what counts, promotion, coming back, moving."""
+"""Master-slave replication on real cores, drivers and logs: joining, commits, promotion, rejoining and switching."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ OK = (EntryFate.OK, Shortfall.NONE)
 
 
 async def full(c: Cluster, *, seconds: float = 10.0) -> Replica:
-    """The master, once every running replica has a vote."""
+    """Return the master once every running replica is a voter."""
     master = await c.ready("g", seconds=seconds)
     running = sum(machine.up for machine in c.machines.values())
     await c.until(lambda: len(master.replicator.in_sync) >= running, seconds)
@@ -280,7 +280,7 @@ async def test_under_raft_a_moved_group_elects_by_itself_and_back_under_sync_it_
 
 
 async def test_the_doubt_that_a_power_cut_left_outlives_a_restart_of_the_process(autojump_clock: MockClock) -> None:
-    """What the first start after the cut does not believe, the second one must not either."""
+    """A log that is doubted at the first start after a power loss is still doubted at the second."""
     async with cluster(("n0", "n1"), strategy="sync", flush_sync=False) as c:
         c.reopens = True
         master = await full(c)

@@ -1,4 +1,4 @@
-"""Membership of a running group: replicas come, are replaced and go, and nothing acknowledged is lost."""
+"""Replicas are added to, replaced in and removed from a running group without losing acknowledged messages."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.trio
 
 
 async def change(c: Cluster, wanted: MembershipChange) -> None:
-    """At whoever leads, again while only time is missing."""
+    """Request a change at the current leader, retrying transient refusals."""
     with trio.fail_after(20):
         while True:
             leader = await c.ready("g")
@@ -83,7 +83,7 @@ async def test_a_new_replica_is_added_as_a_learner_catches_up_and_becomes_a_vote
         await c.settled("g")
         assert all(voters(replica) == ["n0", "n1", "n2", "n3"] for replica in c.replicas("g"))
         assert applied(new.replicas["g"]) == [*(b"%d" % number for number in range(200)), b"after"]
-        # Three of four are the majority now, the new one among them.
+        # The majority is now three of four, including the new replica.
         others = [m for m in c.machines.values() if m.name not in ("n3", leader.replicator.node_id)]
         await others[0].kill()
         await put_all(await c.ready("g"), [b"three of four"])
@@ -115,18 +115,18 @@ async def test_a_wiped_replica_may_not_take_part_until_it_is_removed_and_added_a
         await c.settled("g")
         assert all(voters(replica) == ["n0", "n1", "n2"] for replica in c.replicas("g"))
         assert applied(victim.replicas["g"]) == [b"before", b"after"]
-        # It counts: with one of the others gone, two go on.
+        # It counts towards the quorum: with one of the others down, the remaining two continue.
         other = next(m for m in c.machines.values() if m.name not in (leader.replicator.node_id, victim.name))
         await other.kill()
         await put_all(await c.ready("g"), [b"again"])
-        # And it remembers who it is.
+        # It also keeps its identity.
         await victim.kill()
         await victim.start()
         await put_all(await c.ready("g"), [b"still"])
 
 
 async def forgets_its_votes(victim: ReplicatorNode) -> None:
-    """Start a replica again, without its hard state; it takes part when the voters have told it their terms."""
+    """Restart a replica without its hard state. It participates once the voters have sent it their terms."""
     victim.disks["g"].replace("hard-state", b"\xff" * 16384)
     await victim.start()
     await victim.cluster.until(lambda: victim.replicas["g"].replicator.status().health is StorageHealth.OK, 10)
@@ -270,7 +270,7 @@ async def test_a_replica_that_was_removed_while_it_was_away_learns_it_and_does_n
         assert removed.status().detail.startswith("removed from the group")
         assert removed.role.role is ReplicaRole.FOLLOWER
         assert (await c.ready("g")) is leader
-        # The same store may come back: it is the same replica.
+        # The same store may rejoin, because it is the same replica.
         await change(c, joining(victim))
         await change(c, promotion(victim.name))
         await put_all(leader, [b"after"])
@@ -351,7 +351,7 @@ async def test_a_removal_that_would_leave_no_majority_is_refused(autojump_clock:
         others = [m for m in c.machines.values() if m.name != leader.replicator.node_id]
         await others[0].kill()
         await trio.sleep(1)
-        await change(c, removal(others[0].name))  # the dead one may go
+        await change(c, removal(others[0].name))  # the dead replica can be removed
         await others[1].kill()
         await trio.sleep(1)
         leader = c.leader("g") or leader
@@ -360,7 +360,7 @@ async def test_a_removal_that_would_leave_no_majority_is_refused(autojump_clock:
 
 
 async def test_a_change_during_a_transfer_leaves_the_open_batch_alone(autojump_clock: MockClock) -> None:
-    """It is refused; what was waiting then is stored when the transfer has failed."""
+    """The change is refused, and the pending sends are stored once the transfer has failed."""
     async with cluster() as c:
         leader = await c.ready("g")
         target, other = (m for m in c.machines.values() if m.name != leader.replicator.node_id)
@@ -429,7 +429,7 @@ async def test_a_replica_with_a_new_disk_is_linked_to_all_as_soon_as_it_belongs(
             await machine.kill()
             machine.wipe()
             await change(c, removal(name, maintenance=True))
-            await trio.sleep(3)  # the others look for it less and less often
+            await trio.sleep(3)  # the others back off their reconnects
             await machine.start()
             await change(c, joining(machine))
             others = [each.replicas["g"].replicator for each in c.machines.values() if each is not machine]

@@ -1,7 +1,7 @@
-"""A store comes back as it was some time ago: a restored backup, a snapshot of a virtual machine.
+"""A store is rolled back to an earlier state, as by restoring a backup or a snapshot of a virtual machine.
 
-Its log is whole and healthy, and lacks what it has acknowledged since. The members remember; so it is suspect from its
-first word with one of them on, votes for nobody, and is made good by a leader.
+Its log is intact but lacks entries that it has acknowledged since. The other members detect this, so it is suspect from
+its first handshake with one of them, and does not vote until a leader has caught it up.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ LATER = [b"later 1", b"later 2"]
 
 
 async def old_copy(c: Cluster, leader: Replica, victim: ReplicatorNode, *, cold: bool = True) -> None:
-    """`victim` is down, and its disk as it was before `LATER`, which it has acknowledged. `cold`: copied at a stop."""
+    """Leave `victim` down with a disk from before `LATER`, which it acknowledged. With `cold`, copy it while stopped."""
     await put_all(leader, [b"before"])
     await c.settled("g")
     if cold:
@@ -63,14 +63,14 @@ async def test_it_is_noticed_and_made_good_by_the_leader(
 
 @pytest.mark.parametrize("cold", [True, False])
 async def test_with_a_stale_replica_it_elects_nobody(autojump_clock: MockClock, cold: bool) -> None:
-    """Leader and victim alone have what was acknowledged last; then the victim's old copy and the third are left."""
+    """Only the leader and the victim have the latest messages. Then only the old copy and the third node are up."""
     async with cluster() as c:
         leader = await c.ready("g")
         victim, stale = followers(c, leader)
         await c.settled("g")
         await stale.kill()
         await old_copy(c, leader, victim, cold=cold)
-        await trio.sleep(1)  # alone it leads no more, and nobody else can be elected
+        await trio.sleep(1)  # alone it steps down, and no other can be elected
         await victim.start()
         await c.until(lambda: health(victim) is StorageHealth.SUSPECT)
         gone = c.machines[leader.replicator.node_id]
@@ -113,7 +113,7 @@ async def test_a_follower_remembers_too_when_the_leader_is_gone(autojump_clock: 
         victim, third = followers(c, leader)
         await old_copy(c, leader, victim)
         gone = c.machines[leader.replicator.node_id]
-        await third.kill()  # what it remembers is on its disk
+        await third.kill()  # its record of the victim must survive on disk
         await gone.kill()
         await third.start()
         await victim.start()

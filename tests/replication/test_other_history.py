@@ -1,8 +1,9 @@
-"""A replica returns with committed entries that its group went on without, by an operator's word.
+"""A replica rejoins with committed entries that an operator told its group to discard.
 
-Three replicas; `one` is on all of them. The leader and `b` have three more messages when both are killed; `a` was away.
-The first of the three rots at `b`, whose log is then trusted as it is: `a` and `b` go on, with others in their places.
-The old leader comes back in five ways. It must never show or vote for what was given up, nor stop the others.
+All three replicas have the message `one`. The leader and `b` have three more when both are killed, while `a` was down.
+The first of the three is corrupted on `b`, and an operator trusts its log anyway, so `a` and `b` overwrite those
+entries. The old leader then rejoins in five ways. It must never serve or vote for the discarded entries, or disrupt the
+others.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ NEW = [b"new 1", b"new 2", b"new 3"]
 
 
 class Parted:
-    """The old leader's machine is down; `a` and `b` have gone on without what it holds."""
+    """A cluster whose old leader is down, and in which `a` and `b` have continued without its last entries."""
 
     def __init__(self, c: Cluster, old: ReplicatorNode, a: ReplicatorNode, b: ReplicatorNode) -> None:
         self.c, self.old, self.a, self.b = c, old, a, b
@@ -39,7 +40,7 @@ class Parted:
         return self.returned.replicator.status().health is StorageHealth.DAMAGED
 
     async def check_goes_on(self, *sent: bytes) -> None:
-        """The group works without the old leader, which shows nothing and says what to do; then that is done."""
+        """Check that the group works while the old leader serves nothing and reports the remedy, then apply it."""
         leader = await self.c.ready("g")
         assert leader is not self.returned
         await put_all(leader, [b"after"])
@@ -63,7 +64,7 @@ class Parted:
 
 
 async def watch(c: Cluster) -> None:
-    """Never two versions of an offset: whoever serves shows the same."""
+    """Keep checking that no replica ever serves a second version of an offset."""
     seen: dict[int, list[bytes]] = {}
     while True:
         for replica in c.replicas("g"):
@@ -88,7 +89,7 @@ async def parted_cluster() -> AsyncIterator[Parted]:
         before = leader.store.log.last
         for number in range(3):
             leader.source.put(b"given up %d" % number + bytes(9000) + b"end")
-            await trio.sleep(0.0001)  # an entry of its own, formed before the one before it is known to be committed
+            await trio.sleep(0.0001)  # a separate entry, formed before its predecessor is committed
         await c.until(lambda: len(applied(leader)) == 4)
         assert all(outcome.ok for outcome in leader.source.outcomes.values())
         await leader.store.snapshot()
@@ -153,7 +154,7 @@ async def test_it_returns_under_load(autojump_clock: MockClock) -> None:
 
 
 async def test_it_returns_after_retention_removed_what_it_could_be_compared_with(autojump_clock: MockClock) -> None:
-    """What only it has would be gone by now in any case: it is given the group's log without being asked."""
+    """Its extra entries would have expired anyway, so it installs the group's log without operator action."""
     async with parted_cluster() as p:
         leader = await p.c.ready("g")
         sent = [bytes([number]) * 60_000 for number in range(40)]

@@ -1,4 +1,4 @@
-"""Three replicas: formation, replication, leader change, partitions, restarts, damage to the hard state."""
+"""Three Raft replicas: formation, replication, leader changes, partitions, restarts and hard state corruption."""
 
 from __future__ import annotations
 
@@ -167,7 +167,7 @@ async def test_a_proposal_replaced_by_another_leaders_entry_is_lost_for_sure(aut
 async def test_a_proposal_that_survives_its_leader_is_still_acknowledged(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         old = await c.ready("g")
-        # The entry reaches the followers, their answers never arrive.
+        # The entry reaches the followers, but their responses are lost.
         assert old.source.put(b"during")
         await c.until(lambda: any(r.store.log.last.index == 3 for r in c.replicas("g") if r is not old), 1)
         c.isolate(old)
@@ -276,7 +276,7 @@ async def test_a_lost_hard_state_waits_for_all_voters_and_never_votes_twice(auto
         await other.kill()
         await victim.start()
         await trio.sleep(5)
-        # Only the old leader has told its term: the victim stays silent, so there is no majority.
+        # Only the old leader has sent its term, so the victim does not participate and there is no majority.
         assert not victim.replicas["g"].replicator.leader.leader_id
         assert "voters" in victim.replicas["g"].replicator.status().detail
         await other.start()
@@ -304,7 +304,7 @@ async def test_a_replica_whose_disk_was_replaced_is_refused(
         assert any("store uuid differs" in record.message for record in caplog.records)
         await other.kill()
         await trio.sleep(5)
-        assert c.leader("g") is None  # the wiped one counts for nothing
+        assert c.leader("g") is None  # the wiped replica does not count
 
 
 async def test_a_store_of_another_group_is_refused_at_start(autojump_clock: MockClock) -> None:
@@ -341,7 +341,7 @@ async def test_a_failed_group_stops_alone(autojump_clock: MockClock, caplog: pyt
 async def test_whoever_asked_a_group_that_fails_gets_an_answer(autojump_clock: MockClock) -> None:
     async with cluster() as c:
         leader = await c.ready("g")
-        c.isolate(leader)  # so that the questions of the first pass are still open in the second
+        c.isolate(leader)  # keeps the first pass's requests pending in the second
         group = leader.replicator._group
         assert group is not None
         responses: list[Exception] = []
@@ -449,7 +449,7 @@ async def test_a_preferred_replica_that_has_just_gone_is_not_asked_to_lead(autoj
         await trio.sleep(5)
         await c.machines["n0"].kill()
         await trio.sleep(0.01)
-        monkeypatch.setattr(member_changes, "STEADY_MS", 1_000)  # its time has come
+        monkeypatch.setattr(member_changes, "STEADY_MS", 1_000)  # now it has been steady long enough
         for _ in range(100):
             await trio.sleep(0.01)
             assert leader.replicator.admitting
@@ -468,7 +468,7 @@ async def test_a_store_that_lost_its_log_joins_again_as_suspect_only(autojump_cl
         c.isolate(leader)
         await victim.start()
         await trio.sleep(4)
-        # It has adopted entry 1 from the other follower, but its vote is not worth anything yet.
+        # It has adopted entry 1 from the other follower, but may not vote yet.
         assert victim.replicas["g"].store.log.formed
         assert victim.replicas["g"].replicator.status().health is StorageHealth.SUSPECT
         assert all(not r.replicator.is_ready for r in c.replicas("g"))
@@ -491,7 +491,7 @@ async def test_a_full_replica_still_votes(autojump_clock: MockClock) -> None:
         disk.capacity = sum(len(disk.content(path)) for path in disk.paths())
         await put_all(leader, [bytes([number]) * 400_000 for number in range(60)])
         await c.until(lambda: full.replicas["g"].replicator.status().detail.startswith("disk full"), 10)
-        # Two are left. Entries that find no room must not keep the vote of the full one from the other.
+        # Two replicas are left. Entries that cannot be written must not block the vote of the one with the full disk.
         await c.machines[leader.replicator.node_id].kill()
         await c.until(lambda: other.replicas["g"].replicator.role.role is ReplicaRole.LEADER, 3)
         assert full.replicas["g"].replicator.status().detail.startswith("disk full")

@@ -1,4 +1,4 @@
-"""Helpers for the store's tests: entries by the handful, a log opened on a disk in memory."""
+"""Helpers for the store's tests: building entries, and opening logs and stores on in-memory disks."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ from trimq.message.properties import get as get_property
 from trimq.message.record import iter_records, pack_record
 
 DISK_THREADS = ["compiled", "python"]
-"""What writes a real file (`use_disk_thread`)."""
+"""The implementations of the thread that writes real files (`use_disk_thread`)."""
 
 LINEAGE = 0x1234ABCD
 SEGMENT = 64 * 1024
 
 
 def use_disk_thread(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Choose what writes the real files that are opened from now on."""
+    """Select the disk thread implementation for real files that are opened from now on."""
     if kind == "python":
         monkeypatch.setattr(fs, "DiskThread", fs.PythonDiskThread)
     elif fs.DiskThread is fs.PythonDiskThread:
@@ -40,7 +40,7 @@ def memory(seed: int = 1) -> MemoryFileSystem:
 
 
 def blob(size: int, seed: int) -> bytes:
-    """A fake record: its size first (as in a real one), then bytes that are never a whole sector of zeros."""
+    """Return a fake record that starts with its size, like a real one, and has no whole sector of zeros."""
     assert size >= 4
     return size.to_bytes(4, "big") + random.Random(seed).randbytes(size - 4)
 
@@ -55,7 +55,7 @@ def chain(
     hint: int | None = None,
     lineage: int = LINEAGE,
 ) -> list[Entry]:
-    """`count` message entries of about `size` bytes behind `prev`, with fillers where a segment ends."""
+    """Return `count` message entries of about `size` bytes after `prev`, with fillers where a segment ends."""
     entries: list[Entry] = []
     made = 0
     while made < count:
@@ -75,7 +75,7 @@ def chain(
 
 
 async def fill(log: CommitLog, count: int, *, term: int = 1, size: int = 500, step: int = 1) -> list[Entry]:
-    """Append entries, `step` to a write."""
+    """Append entries, `step` per write."""
     if not log.formed:
         await log.form(LINEAGE, SEGMENT)
     entries = chain(log.last, count, term=term, size=size, segment_bytes=log.segment_bytes)
@@ -85,7 +85,7 @@ async def fill(log: CommitLog, count: int, *, term: int = 1, size: int = 500, st
 
 
 async def whole(log: CommitLog) -> list[Entry]:
-    """Every entry of the log, read from wherever it is."""
+    """Return every entry of the log, from the cache or the disk."""
     entries: list[Entry] = []
     index = log.first_index
     while index <= log.last.index:
@@ -99,7 +99,7 @@ def data(entries: Sequence[Entry]) -> list[bytes]:
 
 
 class FixedClock:
-    """Wall time that a test moves."""
+    """A wall clock that the test sets."""
 
     def __init__(self, now_ms: int = 1_700_000_000_000) -> None:
         self.now_ms = now_ms
@@ -109,9 +109,9 @@ class FixedClock:
 
 
 class Tables:
-    """A small, real state machine: topics are made by control payloads, everything applied is remembered.
+    """A small state machine that creates topics from control payloads and records everything that it applies.
 
-    A payload is `b"+name"` (create) or `b"-name"` (delete), several with commas.
+    A payload is `b"+name"` (create) or `b"-name"` (delete), or several of these separated by commas.
     """
 
     def __init__(self) -> None:
@@ -155,7 +155,7 @@ class Tables:
 
 
 class Writer:
-    """Makes entries of real records as a leader does: it knows the next offset of each queue."""
+    """Builds entries of real records as a leader does, tracking the next offset of each queue."""
 
     def __init__(self, store: MessageStore, tables: Tables, clock: FixedClock) -> None:
         self.store = store
@@ -227,7 +227,7 @@ class Writer:
         return self.tables.topics[topic] << 16 | queue
 
     async def check(self) -> None:
-        """Every message that was sent and is still in the log can be read at its offset, byte for byte."""
+        """Check that every sent message that is still in the log can be read unchanged at its offset."""
         store = self.store
         for (topic, queue), records in self.sent.items():
             if topic not in self.tables.topics:
@@ -257,9 +257,9 @@ def _cut(data: bytes) -> list[bytes]:
 async def open_store(
     fs: FileSystem, *, writer: Writer | None = None, clock: FixedClock | None = None, **config: Any
 ) -> AsyncIterator[Writer]:
-    """A store with `Tables`, and a writer for it; `writer` hands on what an earlier one sent.
+    """Open a store with `Tables` and yield a writer for it.
 
-    `config`: fields of `StoreConfig`.
+    `writer` is an earlier writer whose sent messages carry over, and `config` sets fields of `StoreConfig`.
     """
     tables = Tables()
     clock = clock or FixedClock()

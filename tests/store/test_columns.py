@@ -1,4 +1,4 @@
-"""The two walks over an entry's records: the careful one in Python, and the compiled one where it is installed."""
+"""The Python and the compiled iteration over an entry's records agree."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def records(topics: st.SearchStrategy[bytes]) -> st.SearchStrategy[bytes]:
 
 
 def fast(data: bytes) -> Columns | None:
-    """What the compiled walk gives, if there is one."""
+    """Return the compiled implementation's result, if it is installed."""
     assert columns._fast_walk is not None
     found = columns._fast_walk(memoryview(data), TOPICS.__getitem__, key_seed, tags_code, TIMER_TOPIC)
     return None if found is None else Columns(*found)

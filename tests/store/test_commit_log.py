@@ -1,4 +1,4 @@
-"""The log appends, reads, rolls over, truncates and forgets, and finds itself again after a stop."""
+"""The CommitLog: append, read, segment rollover, truncation, deletion, and recovery after a stop."""
 
 from __future__ import annotations
 
@@ -194,7 +194,7 @@ async def test_side_files_spare_the_reading_of_sealed_segments() -> None:
     async with open_commit_log(fs) as log:
         assert [log.entry_id(e.index) for e in entries] == [e.id for e in entries]
         assert reads.seen <= len(log.sealed_segments()) + 6  # header blocks, and the newest segment
-    # A bad or foreign side file is not believed.
+    # A corrupt side file, or one from another log, is ignored.
     path = "side/00000000000000000000"
     for wrong in (b"", fs.content(path)[:-1], fs.content("side/00000000000000065536")):
         fs.heal()
@@ -222,10 +222,10 @@ async def test_a_failed_sync_is_the_end_of_the_open_log() -> None:
             await log.append(chain(log.last, 1))
         with pytest.raises(LogUnusable, match="impaired"):
             await log.truncate_after(1)
-        assert data(await whole(log)) == data(entries)  # it goes on answering
+        assert data(await whole(log)) == data(entries)  # it keeps serving reads
     async with open_commit_log(fs) as log:
         assert log.result is LogCondition.CRASH
-        assert log.last.index == 8  # the bytes are there, and now they are on the disk
+        assert log.last.index == 8  # the bytes were written, and are now durable
         fs.crash(keep=0.0)
     async with open_commit_log(fs) as log:
         assert log.last.index == 8
@@ -286,7 +286,7 @@ async def test_appends_without_sync_are_durable_when_synced() -> None:
         await log.append(more, sync=False)
         assert log.last == more[-1].id
         sealed = log.sealed_segments()[-1].last_index
-        assert log.durable.index == sealed  # what lies in sealed segments is synced
+        assert log.durable.index == sealed  # sealed segments are synced
         await log.sync()
         assert log.durable == log.last
         fs.crash(keep=0.0)
@@ -383,7 +383,7 @@ async def test_random_walk_against_a_list() -> None:
 
 @pytest.mark.trio
 async def test_what_many_want_is_read_from_the_disk_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Consumers of many queues catch up side by side. Who began to read may give up: then another one does."""
+    """Consumers of many queues catch up concurrently. If the first reader is cancelled, another takes over."""
     async with open_commit_log(memory(), recent_bytes=1_000) as log:
         entries = await fill(log, 100)
         read_disk, begun, go_on = log._read_disk, 0, trio.Event()
@@ -422,7 +422,7 @@ async def _in_scope(call: Callable[[], Awaitable[None]], *, task_status: trio.Ta
 
 @asynccontextmanager
 async def _prompt_log(kind: str, root: Path) -> AsyncIterator[tuple[CommitLog, MemoryFileSystem]]:
-    """A log whose writes can be begun, and its disk where that is one in memory."""
+    """Yield a log that supports `begin_append`, and its disk if that is in memory."""
     async with trio.open_nursery() as hands:
         disk = memory()
         disk.hands = hands
@@ -431,7 +431,7 @@ async def _prompt_log(kind: str, root: Path) -> AsyncIterator[tuple[CommitLog, M
 
 
 async def _begin(log: CommitLog, entries: Sequence[Entry]) -> OSError | None:
-    """Returns how it ended. Raises AssertionError when it is not begun at all."""
+    """Call `begin_append` and return the write's error, if any. Raises AssertionError if the log declines it."""
     ended = trio.Event()
     how: list[OSError | None] = []
 
@@ -475,7 +475,7 @@ async def test_what_has_to_wait_for_something_is_not_begun(tmp_path: Path) -> No
     async with _prompt_log("memory", tmp_path) as (log, _disk):
         await log.form(LINEAGE, SEGMENT)
         first = chain(log.last, 1, segment_bytes=log.segment_bytes)
-        assert not log.begin_append(first, never)  # the clean mark stands, no file is open
+        assert not log.begin_append(first, never)  # the clean mark is still set, and no file is open
         await log.append(first)
         assert not log.begin_append(chain(START, 1), never)  # does not chain
         rest = chain(log.last, 130, segment_bytes=log.segment_bytes)

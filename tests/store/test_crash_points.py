@@ -1,7 +1,7 @@
-"""The power goes in the middle of every call that changes the disk, once for each, during a short workload.
+"""Crash-point testing: the power fails during each disk-modifying call of a short workload, one call per run.
 
-After it: the log opens without damage, holds everything that was reported done, and serves a prefix of what was
-written. Then the power goes again, during that recovery.
+Afterwards the log must open without corruption, hold everything that was reported durable, and serve a prefix of what
+was written. Then the power fails again during that recovery.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.store.support import LINEAGE, SEGMENT, chain, data, whole
 
 @dataclass
 class Story:
-    """What the workload did, as somebody outside saw it."""
+    """The externally observed history of the workload."""
 
     stored: list[Entry] = field(default_factory=list)
     """Reported durable and not reported truncated since."""
@@ -86,7 +86,7 @@ async def check(fs: MemoryFileSystem, story: Story) -> None:
 
 
 def _parsed(log: CommitLog, story: Story) -> list[Entry]:
-    """The content that was found, from what was tried."""
+    """Return the recovered content, as one of the contents in `story.tried`."""
     last = log.last.index - 2
     for content in [story.stored, *story.tried]:
         if len(content) >= last and (last == 0 or log.entry_id(last) == content[last - 1].id):
@@ -114,7 +114,7 @@ async def test_every_crash_point() -> None:
             story = Story()
             await run(fs, story)
             fs.crash(keep=keep)
-            # A second cut, somewhere in the recovery and what follows.
+            # A second power loss, during or after the recovery.
             fs.power_loss_at = fs.durable_calls + 1 + (at * 7 + seed) % 12
             try:
                 await check(fs, story)

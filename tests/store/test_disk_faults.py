@@ -1,4 +1,4 @@
-"""A disk that fails, fills up, stalls or lies at any one call: nothing that was reported done is lost unnoticed."""
+"""A disk fails, fills up, stalls or fakes success at any one call, and no durable write is silently lost."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_a_restart_needs_no_space() -> None:
     path = "commitlog/00000000000000065536"
     torn = bytearray(fs.content(path))
     end = 4096 + entries[-1].end % 65536
-    torn[end : end + 50] = b"\x01" * 50  # a tail that has to be cut
+    torn[end : end + 50] = b"\x01" * 50  # a tail that must be truncated
     fs.replace(path, bytes(torn))
     fs.capacity = fs._used()
     async with open_commit_log(fs) as log:

@@ -1,4 +1,4 @@
-"""The entry format: what is sealed parses back, and no byte can change unnoticed."""
+"""The entry format round-trips, and a change to any byte is detected."""
 
 from __future__ import annotations
 

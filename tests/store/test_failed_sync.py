@@ -1,4 +1,4 @@
-"""After a failed sync the page cache shows what the disk does not have: nobody may take what he reads for stored."""
+"""After a failed sync the page cache has data that the disk lacks, so readable data must not count as durable."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.trio
 
 
 async def _marks_after_a_failed_sync(fs: MemoryFileSystem) -> Marks:
-    """Marks that are in the page cache only: `suspect` is set, and `dispatched` is 3; on the disk it is 2."""
+    """Return marks whose update is only in the page cache: `suspect` is set, and `dispatched` is 3 (2 on disk)."""
     marks = await open_marks(fs)
     await marks.put(dispatched=2)
     fs.fail("sync", "marks", times=1)

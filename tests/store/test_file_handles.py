@@ -1,4 +1,4 @@
-"""Descriptors of open files: closed once, behind the last who uses them, and never deaf to an error of the disk."""
+"""File descriptors are closed once, after their last user, and no disk error is missed."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.store.support import DISK_THREADS, use_disk_thread
 
 
 class _Gate:
-    """Calls of the operating system that wait until they are let through."""
+    """Blocks system calls until the test releases them."""
 
     def __init__(self) -> None:
         self.entered = threading.Event()
@@ -32,7 +32,7 @@ class _Gate:
 
 @pytest.mark.trio
 async def test_a_file_is_closed_once_and_behind_its_own_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A log rolls over while a flush is under way: the flush ends first, then the writer."""
+    """A log rolls over during a flush. The flush finishes first, then the writer."""
     sync, read = _Gate(), _Gate()
     closed: list[int] = []
     real_close, real_pread = os.close, os.pread
@@ -62,14 +62,14 @@ async def test_a_file_is_closed_once_and_behind_its_own_writer(tmp_path: Path, m
             nursery.start_soon(file.aclose)
             await trio.testing.wait_all_tasks_blocked()
             read.open.set()
-        assert closed == []  # the writer's thread is still at work on it
+        assert closed == []  # the writer's thread is still using it
         sync.open.set()
     assert len(closed) == 1
 
 
 @pytest.mark.trio
 async def test_of_two_syncs_at_once_none_misses_the_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Linux reports a failed write-back to one fdatasync per descriptor; the next one hears of success."""
+    """Linux reports a failed writeback to only one fdatasync per descriptor, and the next one succeeds."""
     gate = _Gate()
     reported: list[int] = []
 
@@ -113,7 +113,7 @@ async def test_a_closed_file_has_written_all_that_was_begun_and_leaves_nothing(
 ) -> None:
     use_disk_thread(thread, monkeypatch)
     fs = RealFileSystem(tmp_path)
-    await fs.listdir("")  # Trio keeps the thread
+    await fs.listdir("")  # start a thread, which Trio caches
     before = _held()
     ended: list[OSError | None] = []
     for _ in range(3):
@@ -136,7 +136,7 @@ def _not_cached(*_: object) -> int:
 
 
 def _held() -> set[str | int]:
-    """Descriptors and threads of this process. Trio's threads come and go, whenever a call meets no idle one."""
+    """Return this process's descriptors and threads, apart from Trio's worker threads, which come and go."""
     tasks = {int(task) for task in os.listdir("/proc/self/task")}
     others = {each.native_id for each in threading.enumerate() if not each.name.startswith("disk ")}
     return {*os.listdir("/proc/self/fd"), *(tasks - others)}
@@ -151,7 +151,7 @@ async def test_on_a_full_disk_nothing_is_reported_written(
     (tmp_path / "a").symlink_to("/dev/full")
     file = await RealFileSystem(tmp_path).open("a")
     assert isinstance(file, PromptFile)
-    for _ in range(2):  # what found no room may be tried again, as long as nobody relied on a sync
+    for _ in range(2):  # a write may be retried after ENOSPC if no sync depended on it
         with pytest.raises(OSError, match="No space left"):
             await file.write(0, [b"abc"], sync=False)
     ended: list[OSError | None] = []

@@ -1,4 +1,4 @@
-"""One suite over every file system: what the store relies on holds for the fake as for the real thing."""
+"""One contract test suite for the real and the in-memory file systems."""
 
 from __future__ import annotations
 
@@ -191,12 +191,12 @@ async def test_a_store_is_opened_once(tmp_path: Path) -> None:
 
 
 class _BothFile(File, PromptFile, Protocol):
-    """A file that takes writes either way."""
+    """A file that supports both awaited and prompt writes."""
 
 
 @asynccontextmanager
 async def _prompt_file(kind: str, root: Path) -> AsyncIterator[tuple[_BothFile, MemoryFileSystem]]:
-    """An open file, and the disk in memory that it is on if it is on one."""
+    """Yield an open file, and its disk if that is in memory."""
     async with trio.open_nursery() as hands:
         memory = MemoryFileSystem(random.Random(1))
         memory.hands = hands
@@ -241,7 +241,7 @@ async def test_a_begun_write_that_fails_is_final_for_the_file(
 ) -> None:
     if kind != "memory":
         use_disk_thread(kind, monkeypatch)
-        (tmp_path / "a").symlink_to("/dev/null")  # takes every byte, and no sync
+        (tmp_path / "a").symlink_to("/dev/null")  # accepts all writes, but fails syncs
     async with _prompt_file(kind, tmp_path) as (file, memory):
         memory.fail("sync", "a", times=1, error=errno.EINVAL)
         ended: list[OSError | None] = []
@@ -264,6 +264,6 @@ async def test_a_begun_write_that_fails_is_final_for_the_file(
 
 @pytest.mark.trio
 async def test_what_a_file_system_keeps_back_is_not_used_room(tmp_path, monkeypatch):
-    """Of 100 blocks 10 are used and 80 kept back: retention must not take the disk for nine tenths full."""
+    """Of 100 blocks, 10 are used and 80 are reserved. Retention must not consider the disk 90% full."""
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((512, 512, 100, 90, 10, 0, 0, 0, 0, 255)))
     assert await RealFileSystem(tmp_path).space() == (10 * 512, 20 * 512)

@@ -1,4 +1,4 @@
-"""The in-memory disk loses, tears, fails and lies exactly when told, and repeatably."""
+"""The in-memory disk injects data loss, torn writes, errors and fake syncs on command, deterministically."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ async def test_a_failed_sync_forgets_what_was_written_and_the_next_one_says_succ
     with pytest.raises(OSError, match="injected"):
         await file.write(0, [b"new"], sync=True)
     with pytest.raises(OSError, match="another open file"):
-        await other.sync()  # each file that was open hears of it once
+        await other.sync()  # each open file gets the error once
     again = await fs.open("a")
     await again.sync()
     assert await again.pread(0, 9) == b"new"  # from the cache

@@ -1,4 +1,4 @@
-"""The quick search finds exactly what the careful one finds."""
+"""The fast search gives exactly the same results as the reference search."""
 
 from __future__ import annotations
 

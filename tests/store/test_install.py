@@ -1,4 +1,4 @@
-"""A log that no entry can mend is replaced by a peer's, whole or not at all, wherever the power goes."""
+"""A log that cannot be repaired by entries is replaced atomically by a peer's, despite a power loss at any point."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.store.support import chain, data, fill, memory, whole
 
 
 class Source:
-    """A log and a snapshot at its last entry but ten."""
+    """A log, and a snapshot ten entries before its end."""
 
     def __init__(self, fs: FileSystem, log: CommitLog) -> None:
         self.fs, self.log, self.pins = fs, log, list[int]()
@@ -43,7 +43,7 @@ async def source(count: int = 400, *, drop: int = 1, fs: MemoryFileSystem | None
 
 
 async def ship(export: Export, staging: Staging, *, step: int = 10_000, stop_after: int = 1 << 60) -> bool:
-    """Copy as the driver does. False when it stopped before the end."""
+    """Copy the export as the driver does. Return False if it stopped before the end."""
     have = await staging.begin(export.files, export.lineage, export.last)
     chunks = 0
     for file in export.files:
@@ -83,7 +83,7 @@ async def test_a_log_is_replaced_by_the_peers_and_goes_on() -> None:
             assert await ship(export, staging)
             await staging.finish()
         assert peer.pins == []
-        # The switch has not happened: the old log is still what is open.
+        # The switch has not happened yet, so the old log is still the open one.
         async with open_commit_log(target) as old:
             assert old.first_index == 1
         assert await finish_install(target)
@@ -135,7 +135,7 @@ async def test_nothing_that_does_not_verify_is_installed() -> None:
                 await ship(export, staging)
                 staged = "install/" + file.name.replace("/", "@")
                 target.flip(staged, at)
-                if at == 20 and number:  # one bad copy of a header is no harm, see below
+                if at == 20 and number:  # one corrupt copy of a header is harmless, see below
                     target.flip(staged, 2048 + 20)
                 harmless = number > 0 and not any(target.content(staged)[at + 1 :]) and at > 4096
                 try:
@@ -144,7 +144,7 @@ async def test_nothing_that_does_not_verify_is_installed() -> None:
                     assert not await finish_install(target)
                     assert not [path for path in target.paths() if path.startswith("install/")]
                 else:
-                    assert harmless, (file, at)  # in a filler's gap, which nobody reads
+                    assert harmless, (file, at)  # in a filler's gap, which is never read
         target = memory(2)
         staging = Staging(target)
         await ship(export, staging, stop_after=9)
@@ -186,7 +186,7 @@ async def test_a_sick_log_is_no_source() -> None:
 @pytest.mark.slow
 @pytest.mark.computes
 async def test_the_power_goes_at_every_step() -> None:
-    """Whatever is found afterwards is the old log or the new one, never a mixture, and trying again ends in the new."""
+    """Recovery finds the old log or the new one, never a mixture, and a retry ends with the new one."""
     async with source(150) as peer, open_export(peer) as export:
         new = await whole(peer.log)
         at, done = 1, False
@@ -223,7 +223,7 @@ async def test_the_power_goes_at_every_step() -> None:
                     try:
                         await ship(export, again)
                         await again.finish()
-                    except StoreError:  # the cut left holes in what was staged: from the start
+                    except StoreError:  # the power loss left holes in the staged files, so start over
                         await ship(export, again)
                         await again.finish()
                     assert await finish_install(target)

@@ -98,7 +98,7 @@ async def test_a_flipped_bit_is_noticed() -> None:
 
 
 async def test_a_key_costs_the_same_to_find_whatever_came_since_the_last_snapshot() -> None:
-    """In time of this thread, the best of many: a search through all new keys takes 100 times as long."""
+    """Measures this thread's CPU time, best of many runs. A linear search of the new keys takes 100 times as long."""
     keys = KeyIndex(MemoryFileSystem(random.Random(1)))
     await keys.clear()
     rng = random.Random(2)
@@ -129,7 +129,7 @@ async def test_new_keys_are_found_newest_first_across_blocks() -> None:
     keys.extend([wanted if n in places else n for n in range(5001)], [n // 1000 for n in range(5001)], range(5001))
     assert await keys.lookup(1, b"k", 0, END, 10) == places[::-1]
     assert await keys.lookup(1, b"k", 2000, 4000, 10) == [4096, 4095, 2048, 2047]
-    keys.freeze(3)  # its sealing fails: the next one takes it along
+    keys.freeze(3)  # sealing fails, so the next seal includes these keys
     keys.extend([wanted], [9], [6000])
     assert len(keys.freeze(4).hashes) == 5002
     assert await keys.lookup(1, b"k", 0, END, 10) == [6000, *places[::-1]]

@@ -1,4 +1,4 @@
-"""The store as the broker sees it: what was sent is found by offset, time and key, whatever happened in between."""
+"""The message store finds every stored message by offset, time and key, across restarts and faults."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def bodies(count: int, size: int = 100) -> Sequence[bytes]:
 
 
 async def some(writer: Writer, rounds: int = 6, *, size: int = 300) -> None:
-    """Two topics, three queues, in turn."""
+    """Write to three queues of two topics, round-robin."""
     for i in range(rounds):
         await writer.send(b"A", i % 3, bodies(5, size), tag=b"t%d" % (i % 2), control=b"+A" if i == 0 else b"")
         await writer.send(b"B", 0, bodies(2, size), keys=b"k%d all" % i, control=b"+B" if i == 0 else b"")
@@ -39,7 +39,7 @@ async def test_messages_are_found_hot_and_after_a_restart() -> None:
         found = writer.store.get(writer.key(b"A", 0), 0, 32, 1 << 20, None)
         assert isinstance(found, Found)
         assert (found.count, found.next_offset) == (10, 10)
-        assert len(found.parts) == 2  # five records lie side by side in each entry
+        assert len(found.parts) == 2  # each entry has five adjacent records
     async with open_store(fs, writer=writer) as writer:
         assert writer.store.log.result is LogCondition.NORMAL
         assert writer.store.snapshots == [writer.store.log.last.index]
@@ -305,7 +305,7 @@ async def test_retention_moves_the_first_offsets(autojump_clock: trio.testing.Mo
 async def test_a_read_error_during_retention_costs_one_look_and_no_reader_its_connection(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """Found by the simulation (seed 1008): the log began later, the queues did not follow, and never tried again."""
+    """If an error interrupts retention after segments are deleted, the queues' first offsets must still catch up."""
     fs, clock = memory(), FixedClock()
     async with open_store(fs, clock=clock, retention=tight()) as writer:
         for i in range(60):
@@ -322,7 +322,7 @@ async def test_a_read_error_during_retention_costs_one_look_and_no_reader_its_co
         for key in (writer.key(b"A", 0), writer.key(b"A", 1)):
             stale = store.queues.first_offset(key)
             (position, *_) = await store.queues.units(key, stale, 1)
-            if position < store.log.first_position:  # the error came before the bounds had followed
+            if position < store.log.first_position:  # the error came before the bounds were updated
                 behind += 1
                 assert isinstance(store.get(key, stale, 10, 10_000, None), NeedDisk)
                 found = await store.get_from_disk(key, stale, 10, 10_000, None)
@@ -425,7 +425,7 @@ async def test_index_rot_at_run_time_is_mended_under_the_reader() -> None:
 
 @pytest.mark.trio
 async def test_a_reader_of_index_units_has_a_damaged_file_rebuilt() -> None:
-    """As the timers read them, without a pull."""
+    """Reads the units as the timers do, without a pull."""
     fs = memory()
     async with open_store(fs) as writer:
         await some(writer)
@@ -541,7 +541,7 @@ async def test_the_power_goes_at_every_step_of_sealing_and_snapshots() -> None:
                 for place, records in writer.sent.items():
                     if place[0] in writer.tables.topics:
                         stored = writer.store.queues.next_offset(writer.key(*place))
-                        assert stored >= len(records)  # `sent` holds what was reported done
+                        assert stored >= len(records)  # `sent` holds the completed writes
                         writer.next[place] = stored
                 if not writer.store.log.formed or not writer.tables.topics:
                     assert not any(writer.sent.values())
@@ -559,7 +559,7 @@ async def test_the_power_goes_at_every_step_of_sealing_and_snapshots() -> None:
 async def test_a_process_that_dies_again_and_again_does_not_have_ever_more_to_replay(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    """A minute never passes in one life; what was replayed counts for the next snapshot."""
+    """No run lasts a minute, so replayed entries must count towards the next snapshot."""
     fs = memory()
     earlier: Writer | None = None
     for _ in range(3):

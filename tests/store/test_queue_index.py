@@ -1,4 +1,4 @@
-"""ConsumeQueues over memory and sealed files: the same answers before and after sealing, merging and a restart."""
+"""The queue index (ConsumeQueue) gives the same results before and after sealing, merging and a restart."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def test_a_queue_is_dense_and_a_gap_or_another_record_is_broken() -> None:
     index = await fresh(MemoryFileSystem(random.Random(1)))
     fill(index, 5, 3)
     assert (index.first_offset(5), index.next_offset(5), index.next_offset(6)) == (0, 3, 0)
-    assert index.append(5, 1, 5_000_100, 91, -1) == 3  # again, equal: skipped
+    assert index.append(5, 1, 5_000_100, 91, -1) == 3  # an identical repeat is skipped
     with pytest.raises(StoreBroken, match="gap"):
         index.append(5, 4, 1, 1, 0)
     with pytest.raises(StoreBroken, match="taken"):
@@ -120,7 +120,7 @@ async def test_neighbours_are_merged_and_a_merge_that_was_cut_off_is_finished_by
     names = await fs.listdir(INDEX_DIR)
     assert names == [f"{1:020d}-{queue_index.MERGE_FILES:020d}"]
 
-    # The crash point after the merged file is there and before the small ones went.
+    # Crash after the merged file is written and before the small ones are deleted.
     stale = await fs.open(f"{INDEX_DIR}/{3:020d}-{3:020d}", create=True)
     await stale.write(0, [b"left over"], sync=True)
     again = QueueIndex(fs)

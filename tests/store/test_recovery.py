@@ -1,4 +1,4 @@
-"""Each row of the recovery table, made by hand and then judged by opening the log."""
+"""Each row of the recovery table, set up directly on disk and checked by opening the log."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def made(
 
 
 def place(entry: Entry) -> tuple[str, int]:
-    """File and offset at which an entry begins."""
+    """Return the file and offset at which an entry starts."""
     base = entry.position - entry.position % SEGMENT
     return segment_path(base), HEADER_BLOCK_BYTES + entry.position - base
 
@@ -121,7 +121,7 @@ async def test_a_hole_in_an_unsynced_group_is_torn_and_everything_behind_it_goes
     path, offset = place(entries[20])
     start = -(-offset // SECTOR_BYTES) * SECTOR_BYTES
     fs_hints = entries[-1].commit_hint
-    assert fs_hints >= 21  # the helper's hints would prove it: make entries without hints instead
+    assert fs_hints >= 21  # these hints would prove a commit, so build entries without hints
     fs = memory()
     async with open_commit_log(fs, clean_on_exit=False) as log:
         await log.form(LINEAGE, SEGMENT)
@@ -301,7 +301,7 @@ async def test_bad_header_blocks_are_mended() -> None:
     for at in (10, 2060):
         fs.flip(segment_path(0), at)
     async with open_commit_log(fs) as log:
-        assert log.result is LogCondition.NORMAL  # position 0: everything about it is known
+        assert log.result is LogCondition.NORMAL  # at position 0 the header can be reconstructed
         assert data(await whole(log)) == data(entries)
 
 
@@ -334,7 +334,7 @@ async def test_garbage_behind_the_end_is_cut_or_suspected_never_served() -> None
 
 
 async def validate(fs: MemoryFileSystem, entries: list[Entry]) -> str:
-    """Open a log that was touched: what it serves must be a prefix of what was written, byte for byte."""
+    """Open a modified log and check that it serves an exact prefix of what was written."""
     async with open_commit_log(fs, clean_on_exit=False) as log:
         assert isinstance(log, CommitLog)
         served = []

@@ -1,4 +1,4 @@
-"""Damage is mended in ranges: one finding, one absence of the replica, a few questions to its peers."""
+"""Corruption is repaired in ranges, with one detection, one outage of the replica and few requests to its peers."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ SEGMENT = 4 << 20
 
 
 async def _copies(entries: int, size: int) -> tuple[MemoryFileSystem, MemoryFileSystem]:
-    """Two stores with the same log."""
+    """Return two stores with the same log."""
     stores = memory(1), memory(2)
     for fs in stores:
         async with open_commit_log(fs) as log:
@@ -36,12 +36,12 @@ async def _copies(entries: int, size: int) -> tuple[MemoryFileSystem, MemoryFile
 
 def _storage(log: CommitLog, fs: MemoryFileSystem) -> RaftStorage:
     own: Any = None
-    detail: Any = None  # both only for a group that would be formed here
+    detail: Any = None  # both are needed only to form a group
     return RaftStorage(log, fs, own, detail, lambda: 0, lambda: 0)
 
 
 async def _repair(log: CommitLog, fs: MemoryFileSystem, peer: CommitLog, peer_fs: MemoryFileSystem) -> int:
-    """Let a peer mend the log; returns how many questions that took."""
+    """Repair the log from a peer, and return the number of requests that it took."""
     questions = 0
 
     def to_peer(_: str, fields: Sequence[Any], __: Sequence[bytes]) -> bool:
@@ -79,7 +79,7 @@ async def test_after_a_finding_the_whole_segment_is_mended() -> None:
         assert data(await whole(log)) == data(await whole(peer))
         for index in rotten:
             await log.check(index, 1)
-        assert found == []  # nobody stumbles over another one
+        assert found == []  # no corrupt entry is left
 
 
 @pytest.mark.parametrize("found_by", ["a reader", "the opening"])
@@ -87,14 +87,14 @@ async def test_what_is_missing_behind_a_cut_is_asked_for_in_ranges(found_by: str
     fs, peer_fs = await _copies(4300, 1000)
     fs.replace(segment_path(0), fs.content(segment_path(0))[:10_000])
     if found_by == "the opening":
-        fs.remove(side_path(0))  # it would say what the segment holds, without a look at it
+        fs.remove(side_path(0))  # otherwise opening would not read the segment
     async with open_commit_log(fs) as log, open_commit_log(peer_fs) as peer:
-        peer_entries = await whole(peer)  # what the peer has in memory is no reason to give less of it
+        peer_entries = await whole(peer)  # cached entries must not make the peer's responses smaller
         if found_by == "a reader":
             with pytest.raises(EntryDamaged):
                 await log.read(3000, 1)
         assert log.fault is not None
-        assert await _repair(log, fs, peer, peer_fs) <= 6  # 4 MiB, of which an answer takes one
+        assert await _repair(log, fs, peer, peer_fs) <= 6  # 4 MiB, at 1 MiB per response
         assert data(await whole(log)) == data(peer_entries)
 
 

@@ -1,4 +1,4 @@
-"""The decision which segments go: a table."""
+"""Table-driven tests of which segments retention deletes."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def segments(*ages_h: float) -> list[SealedSegment]:
         ((30, 20, 5, 1), NO_HOUR, 0.1, 10_000, 0),  # not at this hour
         ((30, 20, 5, 1), NO_HOUR, 0.8, 10_000, 2),  # the disk fills: at any hour, but only expired ones
         ((5, 4, 3, 1), NO_HOUR, 0.9, 10_000, 3),  # the disk is full: oldest first, the newest two segments stay
-        ((30, 20, 15, 12), ANY_HOUR, 0.1, 150, 1),  # nobody may need it
+        ((30, 20, 15, 12), ANY_HOUR, 0.1, 150, 1),  # only segments that are no longer needed
         ((30,), ANY_HOUR, 0.9, 10_000, 0),  # the active one and one more always stay
         ((), ANY_HOUR, 0.9, 10_000, 0),
     ],

@@ -1,4 +1,4 @@
-"""Old rot is found in the background; a stranger's folder is refused at the door."""
+"""The background scrub finds old corruption, and a store folder of another replica is refused on open."""
 
 from __future__ import annotations
 

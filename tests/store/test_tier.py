@@ -1,4 +1,4 @@
-"""A store with a tier gives every message that it was given, or an error, whatever happens to disk and tier."""
+"""A tiered store returns every stored message or an error, whatever faults the disk and the tier have."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def tier_of(writer: Writer) -> TieredFiles:
 
 
 async def write(writer: Writer, rounds: int, seed: int = 0) -> None:
-    """Half a segment and a snapshot a round."""
+    """Write half a segment and take a snapshot in each round."""
     for _ in range(rounds):
         bodies = [random.Random(seed).randbytes(1400)] * 20
         await writer.send(b"T", 0, bodies, control=b"" if writer.tables.topics else b"+T")
@@ -188,7 +188,7 @@ async def test_damage_is_an_error_unless_another_replica_has_the_segment(left: b
             await writer.check()
         await filled(objects, "n1")
         objects.held = {name: data for name, data in objects.held.items() if "commitlog" in name}
-        for offset in range(0, 140, 20):  # each read makes one index file again
+        for offset in range(0, 140, 20):  # each read rebuilds one index file
             await writer.store.get_from_disk(writer.key(b"T", 0), offset, 1, 1, None)
             with suppress(TierDamaged):
                 await writer.store.query_key(1, b"T-0-0", 0, 1 << 50, 1)

@@ -1,4 +1,4 @@
-"""`mq_cluster`: messages survive what it does to its brokers, and clients of any kind reach it."""
+"""The `mq_cluster` fixture: messages survive its faults, and any kind of client can connect to it."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from trimq.testing.cluster import ClusterThread
 
 
 def received(mq: blocking.Client, count: int) -> list[bytes]:
-    """So many messages of "orders", from the first."""
+    """Return the first `count` messages of "orders"."""
     with mq.subscribe("orders", group="billing", start=Start.FIRST) as orders:
         found = []
         for _ in range(count):
@@ -30,7 +30,7 @@ def test_what_was_acknowledged_survives_a_killed_leader(mq_cluster: ClusterThrea
         mq.send("orders", b"after")
         assert mq_cluster.leader != killed
         mq_cluster.start(killed)
-        mq_cluster.kill()  # the one that came back is needed now
+        mq_cluster.kill()  # the restarted node is now needed for a quorum
         mq.send("orders", b"at last")
         assert received(mq, 3) == [b"after", b"at last", b"before"]
 

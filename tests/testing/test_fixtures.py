@@ -1,4 +1,4 @@
-"""The fixture that pytest finds where trimq is installed."""
+"""The fixture that trimq's pytest plugin provides."""
 
 from __future__ import annotations
 

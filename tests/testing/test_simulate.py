@@ -1,4 +1,4 @@
-"""`@simulate` finds handlers that do not bear repetition, and passes those that do."""
+"""`@simulate` fails handlers that are not idempotent, and passes those that are."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_one_that_only_adds_up_is_found_by_the_first_seed() -> None:
 
 
 def test_work_that_is_not_one_transaction_is_found() -> None:
-    """It remembers what it did, and dies between the deed and the note."""
+    """The handler records its work, but can crash between doing it and recording it."""
 
     @simulate(seeds=200)
     async def two_steps(sim: Simulation) -> None:

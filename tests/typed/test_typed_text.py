@@ -1,4 +1,4 @@
-"""Bytes as editors and shells save them: the same lines."""
+"""Text in the encodings and line endings that editors and shells produce decodes to the same lines."""
 
 from __future__ import annotations
 

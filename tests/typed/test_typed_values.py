@@ -1,4 +1,4 @@
-"""Values as people type them: one meaning, or a sentence that says what to write."""
+"""A user-typed value either parses unambiguously or gives an error that says what to write."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ NOON = datetime(2026, 12, 17, 12, 0)
         ("2026-12-17 12:00:00", NOON),
         ("2026/12/17 12:00", NOON),
         ("2026.12.17 12:00", NOON),
-        ("2026-12-17#12:00:00:000", NOON),  # as mqadmin has it
+        ("2026-12-17#12:00:00:000", NOON),  # mqadmin's format
         ("20261217120000", NOON),
         ("２０２６-12-17T12：00", NOON),
         ("2026-1-7 9:05", datetime(2026, 1, 7, 9, 5)),

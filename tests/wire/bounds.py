@@ -1,4 +1,4 @@
-"""How much the property tests of wire and message try: bounded, repeatable, leaving nothing behind."""
+"""Hypothesis settings for the wire and message tests: bounded, deterministic, and without an example database."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 
 PROPERTY = settings(max_examples=120, derandomize=True, database=None)
-"""Same examples in every run; more of them belong into a fuzzing job, not into the suite."""
+"""The same examples in every run. Larger searches belong in the fuzzer."""
 FEW = settings(PROPERTY, max_examples=20)
 """For properties that are checked for each of many classes."""
 

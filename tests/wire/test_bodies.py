@@ -1,4 +1,4 @@
-"""JSON bodies: round trips, hostile bytes, what foreign clients write."""
+"""JSON bodies: round trips, hostile input, and the output of third-party clients."""
 
 from __future__ import annotations
 

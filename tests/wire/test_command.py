@@ -1,4 +1,4 @@
-"""Commands to frames and back, in all three header forms; whatever comes in."""
+"""Encoding and decoding commands in all three header forms, including malformed input."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def test_hostile_json_headers_raise_a_protocol_error(header: bytes) -> None:
 
 @pytest.mark.parametrize("depth", [10, 3_000, 30_000])
 def test_deep_nesting_is_understood_or_refused(depth: int) -> None:
-    """How deep is too deep depends on the Python: 3.11 stops at its recursion limit, later ones at one of their own."""
+    """The depth limit depends on the Python version: 3.11 uses the recursion limit, and later ones a separate limit."""
     nested = b"[" * depth + b"]" * depth
     for header, ext in ((b'{"code":1,"x":%b}', {}), (b'{"code":1,"extFields":{"a":%b}}', {"a": nested.decode()})):
         try:
@@ -197,7 +197,7 @@ def test_a_code_too_large_for_the_binary_form_goes_as_json() -> None:
 
 
 def shared_tree(levels: int) -> bytes:
-    """CBOR of a pair whose second half is its first half again, at every level: a few bytes, 2^levels values."""
+    """Return CBOR with nested pairs whose second item references the first: a few bytes, but 2^levels values."""
     tree = b"\x00"
     for level in reversed(range(1, levels)):
         tree = b"\x82\xd8\x1c" + tree + b"\xd8\x1d" + cbor2.dumps(level)

@@ -1,4 +1,4 @@
-"""Hostile input is refused before it is built: measured in allocated bytes, which do not depend on the machine."""
+"""Hostile input is rejected before it is expanded, as measured in allocated bytes."""
 
 from __future__ import annotations
 

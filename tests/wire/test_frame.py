@@ -1,4 +1,4 @@
-"""Frames out of a byte stream: any split, limits, garbage."""
+"""Splitting a byte stream into frames: arbitrary read boundaries, size limits and garbage."""
 
 from __future__ import annotations
 

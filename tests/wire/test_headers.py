@@ -1,4 +1,4 @@
-"""Typed headers: all of them, from text and from whatever else clients send."""
+"""Every typed header, decoded from strings and from the other value types that clients send."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ NAMES = [f"{header.__module__}.{header.__name__}" for header in HEADERS]
 
 
 def values_for(header: type[Header]) -> st.SearchStrategy[Header]:
-    """Instances with every field set to something allowed and not empty (an empty text equals a missing one)."""
+    """Generate headers with a valid, non-empty value in every field. An empty string equals a missing field."""
     fields: dict[str, st.SearchStrategy[Any]] = {}
     for info in msgspec.structs.fields(header):
         kind = str(info.type)

@@ -1,4 +1,4 @@
-"""The short way from a frame to a typed request gives what the long way gives, or the same refusal."""
+"""The fast decoder of typed requests gives the same result or error as the general one."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def raw_json(header: dict[str, object], body: bytes = b"") -> bytes:
 
 
 def outcome(way: Callable[[], TypedRequest[Any]]) -> object:
-    """What a decoder answers, comparable; a refusal is the word."""
+    """Return a decoder's result in comparable form, with a marker for a refusal."""
     try:
         r = way()
     except ProtocolError:

@@ -1,4 +1,4 @@
-"""Answers from templates are the frames that the general encoder would write."""
+"""Responses built from templates are identical to the general encoder's frames."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""The oracle: safety invariants S1 to S12, S19 checked from outside, on what leaves the replicas and what is on their
-disks.
+"""Checks the safety invariants S1 to S12 and S19 externally, from the replicas' messages and disks.
 
-It does not trust the core's own assertions; planted bugs switch those off and must be found here.
+It does not rely on the core's own assertions. Planted bugs disable those and must be found here.
 """
 
 from __future__ import annotations
@@ -26,32 +25,32 @@ __all__ = ["Checker", "Violation"]
 
 
 class Violation(AssertionError):
-    """A safety invariant was broken; the text begins with its number."""
+    """A safety invariant was violated. The message starts with its label."""
 
 
 class Checker:
-    """Knows everything that was ever promised in one cluster."""
+    """Tracks every vote, acknowledgement and commit in one cluster."""
 
     def __init__(self) -> None:
         self.leaders: dict[int, str] = {}
         self.grants: dict[tuple[str, int], str] = {}
         self.entries: dict[tuple[int, int], int] = {}
         self.committed: list[EntryId] = []
-        """Committed entries by index - 1, as the first replica to know reported them."""
+        """The committed entries, at position index - 1, as first reported by any replica."""
         self.declared: dict[tuple[int, int], int] = {}
         """(term of the leader, index) -> CRC in that leader's log."""
         self.commits: dict[str, int] = {}
-        """Per running replica: its commit index."""
+        """The commit index of each running replica."""
         self.barriers: dict[tuple[str, int], int] = {}
-        """Barriers under way -> what had been committed when they were asked for."""
+        """For each pending read barrier, the commit index when it was requested."""
         self.unauthenticated: set[str] = set()
-        """Who may find that its log is of another history."""
+        """The replicas that are allowed to find that their log has diverged."""
 
     def started(self, node: str, core: RaftCore) -> None:
         self.commits[node] = core.commit
 
     def sent(self, node: str, message: Message, disk: Disk, core: RaftCore) -> None:
-        """A message leaves `node` now."""
+        """Check a message that `node` is sending now."""
         if isinstance(message, VoteReply) and message.granted and not message.pre:
             self._vote(node, message.term, message.to, disk)
             self._require(core.health in (Health.OK, Health.FULL), "S19", f"{node} votes while {core.health.name}")
@@ -86,12 +85,12 @@ class Checker:
         self._require(disk.holds(reply.match, crc), "S11", f"{node} acknowledges {reply.match}, which is not durable")
 
     def entry(self, node: str, entry: EntryLike) -> None:
-        """An entry exists somewhere."""
+        """Check an entry against all others with the same index and term."""
         crc = self.entries.setdefault((entry.index, entry.term), entry.crc)
         self._require(crc == entry.crc, "S4", f"{node}: two entries {entry.index} of term {entry.term}")
 
     def leads(self, node: str, core: RaftCore) -> None:
-        """A replica became leader of its term."""
+        """Check a replica that has just become the leader."""
         other = self.leaders.setdefault(core.term, node)
         self._require(other == node, "S1", f"{other} and {node} both lead term {core.term}")
         for known in self.committed[max(0, core.log.first_index - 1) :]:
@@ -99,7 +98,7 @@ class Checker:
             self._require(own == known, "S6", f"leader {node} of term {core.term} holds {own}, committed was {known}")
 
     def commits_to(self, node: str, core: RaftCore, first: int, last: int, disks: Mapping[str, Disk]) -> None:
-        """A replica reports (first..last) as committed."""
+        """Check the entries `first` to `last`, which a replica reports as committed."""
         before = self.commits[node]
         self._require(first == before + 1, "S10", f"{node}: commit goes from {before} to {first}")
         self.commits[node] = last
@@ -121,21 +120,21 @@ class Checker:
             self._durable_majority(own, core.membership.voter_ids, disks)
 
     def parted(self, node: str, why: str) -> None:
-        """A replica finds itself in another history: never, where nobody gave up what was committed."""
+        """Check a replica's report of divergence, which is only valid if committed entries were discarded."""
         self._require(node in self.unauthenticated, "S4", f"{node} parts from the group: {why}")
 
     def requested(self, node: str, token: int) -> None:
-        """A barrier was asked for."""
+        """Record that a read barrier was requested."""
         self.barriers[node, token] = len(self.committed)
 
     def granted(self, node: str, token: int, index: int | None) -> None:
-        """It ended: reading at `index` must show everything that was acknowledged before it was asked for."""
+        """Check that a completed barrier's `index` covers everything committed before it was requested."""
         least = self.barriers.pop((node, token))
         self._require(index is None or index >= least, "R1", f"{node}: read point {index}, but {least} was committed")
 
     def _durable_majority(self, entry: EntryId, voters: Iterable[str], disks: Mapping[str, Disk]) -> None:
         voters = tuple(voters)
-        # What rot took away after it was acknowledged did count; whoever lost it is suspect until it is back.
+        # A copy that was corrupted after its acknowledgement still counts. Its replica is suspect until repaired.
         holding = [v for v in voters if disks[v].holds(entry.index, entry.crc) or entry.crc in disks[v].rotted]
         enough = len(holding) * 2 > len(voters)
         self._require(enough, "S11", f"{entry} committed, but durable only on {holding} of {voters}")

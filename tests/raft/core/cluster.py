@@ -1,8 +1,8 @@
-"""A cluster of pure cores in one thread, moved by hand: who hears what, whose write finishes, whose time passes.
+"""A single-threaded cluster of pure Raft cores, in which the test controls message delivery, writes and time.
 
-Everything observable goes through the checker. `settle` delivers in order and finishes writes until nothing moves;
-finer control comes from `hold` (a replica's writes stay unfinished), `cut` (links that lose everything) and `queue`
-(messages under way, to be delivered, dropped or doubled one by one).
+Everything observable goes through the checker. `settle` delivers messages in order and finishes writes until the
+cluster is idle. For finer control, `hold` keeps a replica's writes unfinished, `cut` makes links drop everything, and
+`queue` has the messages in flight, to deliver, drop or duplicate individually.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Replica:
         self.lives = 0
 
     def start(self, health: Health = Health.OK) -> None:
-        """A new core on what the disk holds."""
+        """Start a new core from the disk's contents."""
         found = [(0, self.cluster.first_membership)]
         for entry in self.disk.entries:
             if isinstance(entry, Entry) and isinstance(entry.payload, Membership):
@@ -68,25 +68,25 @@ class Replica:
         self.cluster.checker.started(self.id, self.core)
 
     def crash(self, steps: int = 0) -> None:
-        """Stop; of what was being written, `steps` more steps reach the disk."""
+        """Crash the replica. `steps` more steps of its pending writes reach the disk."""
         self.alive = False
         self.disk.crash(steps)
 
     def turn(self) -> None:
-        """Carry out what the core wants done."""
+        """Process the core's pending output."""
         if self.alive:
             ready = self.core.ready()
             if ready:
                 self.cluster.carry_out(self, ready)
 
     def finish(self) -> None:
-        """The oldest unfinished write reaches the disk."""
+        """Complete the oldest pending write."""
         seq = self.disk.finish()
         self.core.append_done(seq, self.now_ms)
         self.turn()
 
     def tick(self, ms: int = 20) -> None:
-        """Time passes for this replica alone."""
+        """Advance time for this replica only."""
         for _ in range(ms // 20):
             self.now_ms += 20
             if self.alive:
@@ -99,7 +99,7 @@ class Replica:
             self.turn()
 
     def propose(self, *payloads: object, size: int = 100) -> list[Entry]:
-        """One entry per payload, in one proposal."""
+        """Propose one entry per payload, in one proposal."""
         entries: list[Entry] = []
         for payload in payloads:
             prev = entries[-1] if entries else self.core.last
@@ -126,7 +126,7 @@ class Replica:
 
 
 class Cluster:
-    """Replicas, the messages between them, and the oracle."""
+    """The replicas, the messages between them, and the checker."""
 
     def __init__(
         self,
@@ -165,7 +165,7 @@ class Cluster:
     def __getitem__(self, node: str) -> Replica:
         return self.replicas[node]
 
-    # -- what replicas put out --------------------------------------------------------------------------------------
+    # -- replica output ---------------------------------------------------------------------------------------------
 
     def carry_out(self, replica: Replica, ready: Ready) -> None:
         core, checker = replica.core, self.checker
@@ -201,7 +201,7 @@ class Cluster:
             replica.transfers.append(ready.transfer)
 
     def _fill(self, replica: Replica, message: Message) -> Message | None:
-        """What a driver does with a request: bytes from the log, the newest from the core; None if they do not fit."""
+        """Fill a request with entries from the disk and the core, as a driver does. Return None if they do not match."""
         if not isinstance(message, AppendRequest) or message.last == message.prev:
             return message
         first, last = message.prev.index + 1, message.last.index
@@ -211,10 +211,10 @@ class Cluster:
             return None
         return structs.replace(message, entries=tuple(entries))
 
-    # -- moving it --------------------------------------------------------------------------------------------------
+    # -- driving the cluster ----------------------------------------------------------------------------------------
 
     def settle(self, rounds: int = 10_000) -> None:
-        """Deliver everything in order and finish all writes that are not held, until nothing moves."""
+        """Deliver all messages in order and finish all writes that are not held, until the cluster is idle."""
         for _ in range(rounds):
             moved = False
             for node, replica in self.replicas.items():
@@ -231,7 +231,7 @@ class Cluster:
         raise AssertionError("it never settles: a message storm")
 
     def deliver(self, wanted: Callable[[Message], bool] = lambda _: True) -> int:
-        """Deliver the messages now under way that match; returns how many."""
+        """Deliver the matching messages that are in flight, and return their number."""
         now, self.queue = self.queue, []
         mine = [m for m in now if wanted(m)]
         self.queue = [m for m in now if not wanted(m)]
@@ -246,21 +246,21 @@ class Cluster:
             self.replicas[message.to].step(message)
 
     def lose(self, wanted: Callable[[Message], bool] = lambda _: True) -> int:
-        """Lose the messages now under way that match; returns how many."""
+        """Drop the matching messages that are in flight, and return their number."""
         kept = [m for m in self.queue if not wanted(m)]
         lost = len(self.queue) - len(kept)
         self.queue = kept
         return lost
 
     def time(self, ms: int, *nodes: str) -> None:
-        """Time passes for everybody (or for these), with delivery after each tick."""
+        """Advance time for these nodes, or for all, delivering messages after each tick."""
         for _ in range(ms // 20):
             for node in nodes or tuple(self.replicas):
                 self.replicas[node].tick()
             self.settle()
 
     def elect(self, node: str) -> Replica:
-        """Time passes for `node` alone until it leads."""
+        """Advance time for `node` only, until it is the leader."""
         replica = self.replicas[node]
         for _ in range(400):
             replica.tick()
@@ -283,12 +283,12 @@ class Cluster:
         self.down.clear()
 
     def leader(self) -> Replica | None:
-        """Who leads in the newest term, if anybody."""
+        """Return the leader of the newest term, if any."""
         leading = [r for r in self.replicas.values() if r.alive and r.core.role == Role.LEADER]
         return max(leading, key=lambda r: r.core.term, default=None)
 
     def await_leader(self, ms: int = 8_000) -> Replica:
-        """Let time pass until somebody leads and its no-op is committed."""
+        """Advance time until there is a leader whose no-op is committed."""
         for _ in range(ms // 20):
             self.time(20)
             leader = self.leader()
@@ -304,5 +304,5 @@ class Cluster:
         return True
 
     def count(self, kind: type[object], since: int = 0) -> int:
-        """How many messages of a kind left anybody after the first `since`."""
+        """Count the messages of a kind that were sent, skipping the first `since` of the trace."""
         return sum(1 for m in self.trace[since:] if isinstance(m, kind))

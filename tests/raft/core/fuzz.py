@@ -1,10 +1,12 @@
-"""A random cluster of pure cores: messages lost, doubled and reordered, writes finishing in any order, crashes that
-lose what was not synced, rot, retention and installs, transfers and membership changes.
+"""A fuzzer for clusters of pure Raft cores.
 
-One seed, one run. Each seed first draws what kind of run it is (swarm testing: faults that always come together hide
-what each of them finds alone). At the end everything heals, and the cluster must make progress and agree.
+Messages are lost, duplicated and reordered, writes finish in any order, and crashes lose unsynced data. Runs also
+include corruption, retention, log installation, leadership transfers and membership changes.
 
-`python -m tests.raft.core.fuzz FIRST COUNT` runs so many seeds from FIRST on.
+Each seed first draws the kinds of faults in its run (swarm testing), because faults that always occur together mask
+each other's bugs. At the end everything heals, and the cluster must make progress and converge.
+
+`python -m tests.raft.core.fuzz FIRST COUNT` runs COUNT seeds, starting at FIRST.
 """
 
 from __future__ import annotations
@@ -36,12 +38,12 @@ __all__ = ["Fuzz", "run_seed", "run_seeds"]
 
 
 class Fuzz:
-    """One run. `reached` counts what must happen somewhere in each campaign, or the fuzzer has gone blind."""
+    """One run. `reached` counts the states that every campaign must reach, to detect lost coverage."""
 
     def __init__(self, seed: int, core_type: type[RaftCore] = RaftCore, focus: Sequence[str] = ()) -> None:
         self.seed = seed
         self.focus = focus
-        """Faults that this run certainly has, and often."""
+        """Faults that this run always includes, at a high rate."""
         self.rng = rng = random.Random(f"{seed}/fuzz")
         self.reached: Counter[str] = Counter()
         voters = rng.choice(["a", "abc", "abc", "abc", "abcde"])
@@ -98,7 +100,7 @@ class Fuzz:
             action()
         self._end()
 
-    # -- the normal course ------------------------------------------------------------------------------------------
+    # -- normal operation -------------------------------------------------------------------------------------------
 
     def _pick(self, *, alive: bool = True) -> Replica | None:
         found = [r for r in self.cluster.replicas.values() if r.alive == alive]
@@ -143,7 +145,7 @@ class Fuzz:
             seq = replica.disk.finish()
             together -= 1
             if replica.disk.queue and replica.disk.queue[0].truncate_to is not None:
-                break  # a writer reports before it cuts
+                break  # the writer reports completion before it truncates
         replica.core.append_done(seq, replica.now_ms)
         replica.turn()
 
@@ -189,7 +191,7 @@ class Fuzz:
             self.cluster.cut(one, other, one_way=self.rng.random() < 0.5)
 
     def _usurp(self) -> None:
-        """Cut a leader off together with proposals that only it holds, while the others elect somebody."""
+        """Partition a leader that holds unreplicated proposals, while the others elect a new one."""
         leader = self._leader()
         if leader is None:
             return
@@ -210,7 +212,7 @@ class Fuzz:
         self.cluster.heal()
 
     def _stall_one(self) -> None:
-        """One replica's messages stay away for a while; its clock goes on."""
+        """Delay one replica's messages for a while, as its clock keeps running."""
         node = self.rng.choice(self.nodes)
         self.cluster.queue = [m for m in self.cluster.queue if m.to != node]
         self.cluster[node].tick(self.rng.choice([100, 500, 900]))
@@ -270,7 +272,7 @@ class Fuzz:
         self._install()
 
     def _install(self) -> None:
-        """Do what installers do for each peer that a leader gave up feeding entries."""
+        """Install the leader's log on each peer that it can no longer catch up with entries."""
         for leader in self.cluster.replicas.values():
             wanted, leader.installs = leader.installs, []
             for node, _ in wanted:
@@ -310,7 +312,7 @@ class Fuzz:
             self.reached["barrier"] += 1
 
     def _rot(self) -> None:
-        """Synced entries of one replica vanish; recovery notices and says suspect. One replica at a time."""
+        """Destroy synced entries of one replica, which recovery marks as suspect. Only one is affected at a time."""
         if self.suspect is not None:
             other = self.cluster[self.suspect]
             if not other.alive or other.core.health != Health.OK or other.disk.hard.suspect:
@@ -329,10 +331,10 @@ class Fuzz:
         self.suspect = replica.id
         self.reached["rot"] += 1
 
-    # -- the end ----------------------------------------------------------------------------------------------------
+    # -- final checks -----------------------------------------------------------------------------------------------
 
     def _end(self) -> None:
-        """Heal everything; then there must be progress, and agreement."""
+        """Heal everything, then check for progress and convergence."""
         cluster = self.cluster
         cluster.heal()
         for replica in cluster.replicas.values():
@@ -371,7 +373,7 @@ class Fuzz:
 def run_seed(
     seed: int, core_type: type[RaftCore] = RaftCore, steps: int = 2000, focus: Sequence[str] = ()
 ) -> Counter[str]:
-    """Run one seed; returns what it reached. Raises Violation (or the core's own InvariantBroken)."""
+    """Run one seed and return the states that it reached. Raises Violation, or the core's own InvariantBroken."""
     fuzz = Fuzz(seed, core_type, focus)
     fuzz.run(steps)
     checker = fuzz.cluster.checker

@@ -1,8 +1,8 @@
-"""A disk, entries and an entry maker in memory, with which the pure core runs in tests.
+"""In-memory models of the disk, entries and the entry maker, for testing the pure Raft core.
 
-Entries carry a real header chain (CRC over index, term, position, payload and the CRC before), so equal CRC means equal
-prefix, as on the real disk. The disk applies the steps of a batch one by one (hard state, cut, entry, entry ...) and
-can be stopped between any two of them, which is what a crash does.
+Entries have a real checksum chain (a CRC over the index, term, position, payload and previous CRC), so equal CRCs imply
+equal prefixes, as on the real disk. The disk applies a batch step by step (hard state, truncation, each entry), and a
+crash can stop it between any two steps.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ KIND_FILLER = 5
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """What `EntryLike` asks for, and a payload that tests can read."""
+    """An `EntryLike` with a payload that tests can read."""
 
     index: int
     term: int
@@ -55,14 +55,14 @@ class Entry:
 
 
 def seal(prev: EntryIdLike, term: int, payload: object = "", *, kind: int = KIND_MESSAGES, size: int = 100) -> Entry:
-    """The entry after `prev`."""
+    """Return the entry that follows `prev`."""
     index, position = prev.index + 1, prev.end
     header = f"{index} {term} {kind} {prev.crc} {position} {size} {payload!r}"
     return Entry(index, term, kind, prev.crc, position, size, zlib.crc32(header.encode()), payload)
 
 
 def seal_terms(terms: Sequence[int], prev: EntryIdLike = ZERO) -> list[Entry]:
-    """A run of entries with these terms. The same terms give the same entries."""
+    """Return a chain of entries with these terms. The same terms give the same entries."""
     entries: list[Entry] = []
     for term in terms:
         entries.append(seal(prev, term, f"t{term}"))
@@ -81,7 +81,7 @@ def members(
 
 
 class Maker:
-    """Entries of the core's own."""
+    """Makes the entries that the core appends itself."""
 
     def __init__(self, filler_every: int = 0) -> None:
         self.filler_every = filler_every
@@ -114,7 +114,7 @@ class Disk:
         self.dropped = 0
         """How many of the first entries retention has deleted."""
         self.rotted: set[int] = set()
-        """CRCs of entries that were durable and that damage took away again."""
+        """CRCs of entries that were durable and then lost to corruption."""
         self.queue: deque[AppendBatch] = deque()
         self.steps_done = 0
         """Steps of the oldest batch that have reached the disk."""
@@ -159,12 +159,12 @@ class Disk:
         del self.entries[-count:]
 
     def install(self, source: Disk, end: int) -> None:
-        """Take over another replica's log up to `end`."""
+        """Install another replica's log up to `end`."""
         self.entries = source.entries[:end]
         self.dropped = source.dropped
 
     def finish(self) -> int:
-        """The oldest batch reaches the disk; returns its number."""
+        """Complete the oldest batch and return its number."""
         batch = self.queue.popleft()
         for step in self._steps(batch)[self.steps_done :]:
             self._apply(step)
@@ -172,7 +172,7 @@ class Disk:
         return batch.seq
 
     def crash(self, steps: int) -> None:
-        """Up to `steps` more steps reach the disk, everything behind them is lost."""
+        """Apply up to `steps` more steps, and lose all later ones."""
         for batch in self.queue:
             for step in self._steps(batch):
                 if steps <= 0:

@@ -1,7 +1,7 @@
-"""Bugs that others really had (or nearly), planted into the core. The checker must find each of them.
+"""Known bugs and near misses of other Raft implementations, planted in the core. The checker must find each one.
 
-Each mutant is a subclass that overrides one method, with the core's own assertion for it switched off where there is
-one: the oracle has to see it from outside.
+Each mutant is a subclass that overrides one method. Any assertion in the core that would catch it is disabled, so that
+the checker has to detect it externally.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class AcksBeforeTheWrite(RaftCore):
 
 
 class GrantsBeforeTheWrite(RaftCore):
-    """A vote leaves before it is on disk."""
+    """A vote is sent before it is on disk."""
 
     def _send_after_writes(self, message: Message) -> None:
         if isinstance(message, VoteReply) and message.to != self.id:
@@ -51,7 +51,7 @@ class GrantsBeforeTheWrite(RaftCore):
 
 
 class AsksBeforeTheWrite(RaftCore):
-    """A candidate asks for votes before its own term and vote are on disk."""
+    """A candidate requests votes before its own term and vote are on disk."""
 
     def _send_after_writes(self, message: Message) -> None:
         if isinstance(message, VoteRequest):
@@ -68,7 +68,7 @@ class ForgetsTheVote(RaftCore):
 
 
 class ClearsTheVoteOnStepDown(RaftCore):
-    """Hearing of a leader clears the vote of the current term."""
+    """Learning of a leader clears the vote of the current term."""
 
     def _become_follower(self, term: int, leader: NodeId) -> None:
         super()._become_follower(term, leader)
@@ -85,7 +85,7 @@ class VotesForAnyLog(RaftCore):
 
 
 class ComparesLengthOnly(RaftCore):
-    """The longer log wins, whatever the terms say."""
+    """The longer log wins, regardless of terms."""
 
     def _is_up_to_date(self, last: EntryId) -> bool:
         return last.index >= self.log.last.index
@@ -118,7 +118,7 @@ class CountsItselfEarly(RaftCore):
 
 
 class MatchOffByOne(RaftCore):
-    """The leader believes one more than was acknowledged."""
+    """The leader's match index is one higher than what was acknowledged."""
 
     def _on_append_reply(self, reply: AppendReply, peer: Progress) -> bool:
         if reply.rejected < 0 and reply.match < self.log.last.index:
@@ -134,7 +134,7 @@ class AcksItsOwnEnd(RaftCore):
 
 
 class TruncatesEagerly(RaftCore):
-    """Whatever lies behind `prev` is cut, also by a late duplicate and below the commit index."""
+    """Everything after `prev` is truncated, even by a late duplicate and below the commit index."""
 
     def _on_append(self, request: AppendRequest) -> None:
         behind = request.prev.index < self.log.last.index and request.entries
@@ -149,14 +149,14 @@ class TruncatesEagerly(RaftCore):
 
 
 class DoesNotCheckPrev(RaftCore):
-    """Entries are taken although the entry before differs in term."""
+    """Entries are accepted although the preceding entry has a different term."""
 
     def _agrees(self, request: AppendRequest) -> bool:
         return self.log.entry_id(request.prev.index) is not None
 
 
 class CommitsUnverified(RaftCore):
-    """A follower takes over the leader's commit as far as its own log reaches."""
+    """A follower adopts the leader's commit index up to the end of its own log, without verifying that part."""
 
     def _on_append(self, request: AppendRequest) -> None:
         super()._on_append(request)
@@ -196,7 +196,7 @@ class VotesWhileSuspect(RaftCore):
 
 
 class TrustsItselfTooEarly(RaftCore):
-    """Suspicion ends with the first entry that is taken."""
+    """A suspect replica becomes healthy with the first entry that it accepts."""
 
     def _maybe_clear_suspicion(self) -> None:
         if self.health == Health.SUSPECT and self._verified:
@@ -206,7 +206,7 @@ class TrustsItselfTooEarly(RaftCore):
 
 
 class GrantsReadsUnconfirmed(RaftCore):
-    """A barrier ends without a round of beats."""
+    """A read barrier completes without a round of heartbeats."""
 
     def _start_reads(self) -> None:
         if self.reads.wants_round and self.own_term_committed:
@@ -215,7 +215,7 @@ class GrantsReadsUnconfirmed(RaftCore):
 
 
 class ReadsBeforeTheNoop(RaftCore):
-    """A barrier ends before the leader has committed an entry of its own term."""
+    """A read barrier completes before the leader has committed an entry of its own term."""
 
     def _start_reads(self) -> None:
         if self.reads.wants_round:
@@ -225,7 +225,7 @@ class ReadsBeforeTheNoop(RaftCore):
 
 
 class KeepsAWaitingGrant(RaftCore):
-    """Reads are granted by answers to beats of before the barrier."""
+    """Reads are granted by responses to heartbeats that were sent before the barrier."""
 
     def _start_reads(self) -> None:
         if self.reads.wants_round and self.own_term_committed:
@@ -267,12 +267,14 @@ PLANTED: tuple[type[RaftCore], ...] = (
     KeepsAWaitingGrant,
     ChangesTwoAtOnce,
 )
-"""Found by random runs. `AcksItsOwnEnd` and `TrustsItselfTooEarly` need schedules that chance takes long to find: they
-have tests of their own."""
+"""The mutants that the fuzzer finds.
+
+`AcksItsOwnEnd` and `TrustsItselfTooEarly` need rare schedules, so they have dedicated tests.
+"""
 
 FOCUS: dict[type[RaftCore], tuple[str, ...]] = {
     KeepsAWaitingGrant: ("usurp", "barrier"),
     GrantsReadsUnconfirmed: ("usurp", "barrier"),
     ChangesTwoAtOnce: ("change_membership", "usurp"),
 }
-"""Faults that a run for this bug certainly has."""
+"""The faults that a run always includes when searching for each bug."""

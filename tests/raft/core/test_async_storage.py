@@ -1,4 +1,4 @@
-"""Asynchronous storage writes: a promise rides on the write that makes it true."""
+"""Asynchronous storage writes: a vote or acknowledgement is sent only after the write that it depends on."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.raft.core.model import Disk, Entry, seal_terms
 
 
 def reported(cluster: Cluster, term: int, log: list[Entry]) -> None:
-    """The oracle knows this leader's log."""
+    """Register this leader's log with the checker."""
     cluster.checker.declared[term, 0] = 0
     for entry in log:
         cluster.checker.declared[term, entry.index] = entry.crc
@@ -32,19 +32,19 @@ def reported(cluster: Cluster, term: int, log: list[Entry]) -> None:
 
 
 def append(replica: Replica, term: int, log: list[Entry], first: int, *, sender: str = "a", commit: int = 0) -> None:
-    """The leader of `term` sends everything of its log behind `first`."""
+    """Send the entries after `first` from the leader of `term`."""
     reported(replica.cluster, term, log)
     prev = EntryId.of(log[first - 1]) if first else ZERO
     replica.step(AppendRequest(term, sender, replica.id, prev, EntryId.of(log[-1]), commit, 0, tuple(log[first:])))
 
 
 def acks(cluster: Cluster) -> list[tuple[int, int]]:
-    """(term, match) of the acknowledgements under way."""
+    """Return the (term, match) of each acknowledgement in flight."""
     return [(m.term, m.match) for m in cluster.queue if isinstance(m, AppendReply) and m.rejected < 0]
 
 
 def follower(log: list[Entry] | None = None) -> Replica:
-    """b, whose writes finish when the test says so."""
+    """Return the follower b, whose writes finish only when the test completes them."""
     cluster = Cluster("abc", logs={"b": log or []})
     cluster.held.add("b")
     return cluster["b"]
@@ -155,7 +155,7 @@ def test_aba_a_finished_write_does_not_make_durable_what_a_queued_truncation_wil
         assert b.core.durable <= min(cuts, default=99)
     assert durable[-1] == 2
     assert 2 not in durable[:-1]
-    # The acknowledgement of the last leader left after the last write, which the checker compared with the disk.
+    # The checker verified against the disk that the last acknowledgement was sent after the last write.
     assert acks(b.cluster)[-1] == (4, 2)
 
 
@@ -225,7 +225,7 @@ def test_after_a_failed_write_nothing_of_it_is_ever_promised(role: str) -> None:
     a.core.storage_failed(StorageFault.FAILED, a.now_ms)
     a.turn()
     cluster.lose()
-    a.core.append_done(99, a.now_ms)  # a late report counts for nothing
+    a.core.append_done(99, a.now_ms)  # a late completion is ignored
     a.tick(3_000)
     a.step(VoteRequest(9, "c", "a", EntryId(99, 9, 0, 0), 5, False, transfer=True))
     assert a.core.role == Role.FOLLOWER
@@ -233,7 +233,7 @@ def test_after_a_failed_write_nothing_of_it_is_ever_promised(role: str) -> None:
     assert not [m for m in cluster.queue if m.sender == "a"]
 
 
-# -- the two small machines underneath -----------------------------------------------------------------------------
+# -- the two underlying state machines ----------------------------------------------------------------------------
 
 
 def test_the_write_queue_caps_what_is_reached_at_the_lowest_queued_truncation() -> None:

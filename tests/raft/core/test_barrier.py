@@ -1,4 +1,4 @@
-"""Barriers (Raft thesis 6.4): read points confirmed by one round of beats that all waiters share."""
+"""Read barriers (Raft thesis 6.4): a read index is confirmed by one heartbeat round that all waiters share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Commitment: what counts, and who may know when (Raft paper 5.3, 5.4.2)."""
+"""When entries are committed, and when followers may learn of it (Raft paper 5.3, 5.4.2)."""
 
 from __future__ import annotations
 

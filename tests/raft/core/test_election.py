@@ -1,4 +1,4 @@
-"""Elections (Raft paper 5.2, 5.4.1): who wins, who may vote, and what a vote costs."""
+"""Elections (Raft paper 5.2, 5.4.1): which candidate wins, which replicas may vote, and the writes a vote needs."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def votes(cluster: Cluster, *, pre: bool = False) -> list[VoteReply]:
 
 
 def invoke(replica: Replica, term: int, log: list[int], *, sender: str = "b", nonce: int = 1) -> VoteReply:
-    """A real vote request from a candidate with this log; what the replica answers."""
+    """Send a real vote request from a candidate with this log, and return the reply."""
     end = seal_terms(log)[-1] if log else None
     last = Disk(seal_terms(log)).last if end else Disk().last
     before = len(replica.cluster.trace)

@@ -50,7 +50,7 @@ def test_figure_7_nothing_committed_is_lost(node: str) -> None:
 
 
 def figure_8(core_type: type[RaftCore] = RaftCore) -> Cluster:
-    """Before step (c): s1 holds index 2 of term 2, s5 holds index 2 of term 3, s5 is cut off."""
+    """Set up the state before step (c): s1 has index 2 of term 2, and the partitioned s5 has index 2 of term 3."""
     logs = {n: seal_terms([1]) for n in "234"} | {"1": seal_terms([1, 2]), "5": seal_terms([1, 3])}
     hard = {n: HardState(term=3) for n in "12345"}
     one_entry_each = RaftConfig(node_id="", window_bytes=100, request_bytes=100, probe_bytes=100)
@@ -60,7 +60,7 @@ def figure_8(core_type: type[RaftCore] = RaftCore) -> Cluster:
 
 
 def copy_index_2(cluster: Cluster) -> None:
-    """Step (c): s1 leads term 4 and copies index 2 to the others; its own no-op, index 3, reaches nobody."""
+    """Step (c): s1 leads term 4 and replicates index 2. Its own no-op, index 3, reaches no other node."""
 
     def is_noop(message: Message) -> bool:
         holds = cluster[message.to].core.last.index >= 2

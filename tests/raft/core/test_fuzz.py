@@ -1,4 +1,4 @@
-"""Random clusters of pure cores: safety throughout, progress after healing; and the checker finds every planted bug."""
+"""Fuzzed clusters of pure cores stay safe and make progress after healing, and every planted bug is found."""
 
 from __future__ import annotations
 

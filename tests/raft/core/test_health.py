@@ -1,4 +1,4 @@
-"""Storage that fails, fills up, hangs or forgets: who may still vote, lead and count."""
+"""Which replicas may vote, lead and count towards a quorum when storage fails, fills up, hangs or loses data."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def fault(replica: Replica, what: StorageFault) -> None:
 
 
 def lose_tail(replica: Replica, count: int) -> None:
-    """Recovery found that synced bytes are gone, and says so."""
+    """Restart a replica whose recovery reports that synced entries were lost."""
     replica.crash()
     replica.disk.rot(count)
     replica.start(Health.SUSPECT)
@@ -131,7 +131,7 @@ def test_a_leader_with_a_slow_disk_hands_over_once_a_minute_at_most() -> None:
     assert leader.has(Role.LEADER)
     fault(leader, StorageFault.SLOW)
     assert not leader.core.transferring
-    fault(leader, StorageFault.HUNG)  # a write that hangs does not wait for the minute
+    fault(leader, StorageFault.HUNG)  # a hung write skips the one-minute wait
     cluster.settle()
     third = cluster.leader()
     assert third is not None
@@ -254,7 +254,7 @@ def test_what_a_replica_acknowledged_before_it_lost_its_tail_is_ignored_by_the_l
 
 
 def suspect_follower_of_a_leader_that_dies(core_type: type[RaftCore]) -> None:
-    """Entry by entry: b lost its tail, gets a part of it back, then the leader dies and only b and c remain."""
+    """b loses its tail and regains part of it. Then the leader dies, and only b and c remain."""
     config = RaftConfig(node_id="", window_bytes=100, request_bytes=100, probe_bytes=100, window_requests=1)
     cluster = Cluster("abc", config=config, core_type=core_type)
     leader = cluster.elect("a")
@@ -350,7 +350,7 @@ def test_a_full_replica_gives_its_vote_before_the_entries_that_find_no_room() ->
     cluster.time(200)
     cluster.held.add("c")
     leader.propose("x")
-    cluster.settle()  # c has the entry in memory, and its write finds no room
+    cluster.settle()  # c has the entry in memory, but its disk is full
     c = cluster["c"]
     c.core.storage_failed(StorageFault.FULL, c.now_ms)
     c.turn()
@@ -364,7 +364,7 @@ def test_a_full_replica_gives_its_vote_before_the_entries_that_find_no_room() ->
     assert b.has(Role.CANDIDATE), "c's vote waits behind the entry"
     since = len(cluster.trace)
     waiting = [batch for batch in c.disk.queue if batch.hard_state is not None]
-    c.disk.hard = waiting[-1].hard_state or c.disk.hard  # what the writer does: that file needs no room
+    c.disk.hard = waiting[-1].hard_state or c.disk.hard  # as the writer does: this file is preallocated
     c.core.hard_state_done(c.disk.queue[-1].seq, c.now_ms)
     c.turn()
     sent = [m for m in cluster.trace[since:] if m.sender == "c"]

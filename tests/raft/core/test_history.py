@@ -1,4 +1,4 @@
-"""A follower proves what it holds before it counts: the newest entry that a request shares with its committed log."""
+"""Before a follower counts, it verifies the newest entry that a request shares with its committed log."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.raft.core.model import seal
 
 
 def committed(*payloads: str) -> tuple[Cluster, Replica]:
-    """All is committed on a, b and c; `b` is the one that is looked at, and nobody else speaks to it any more."""
+    """Commit the payloads on a, b and c, and return `b`, which then receives messages only from the test."""
     cluster = Cluster("abc")
     leader = cluster.elect("a")
     leader.propose(*payloads)
@@ -27,7 +27,7 @@ def committed(*payloads: str) -> tuple[Cluster, Replica]:
 def invoke(
     b: Replica, prev: EntryId, entries: Sequence[EntryLike], *, term: int = 9, leader: str = "c", commit: int = 0
 ) -> list[AppendReply]:
-    """What `b` answers to a leader, `c` of a later term unless said otherwise."""
+    """Return the replies of `b` to a leader, by default `c` in a later term."""
     sent = len(b.cluster.trace)
     last = EntryId.of(entries[-1]) if entries else prev
     b.step(AppendRequest(term, leader, "b", prev, last, commit, b.core.starts, tuple(entries)))
@@ -94,7 +94,7 @@ def test_an_order_to_trust_a_log_skips_terms_so_that_no_older_history_wins() -> 
 
 
 def test_a_leader_that_contradicts_itself_is_followed_no_more() -> None:
-    """A snapshot of its running machine was brought back: it leads on, and writes other entries in the same term."""
+    """The leader's VM was rolled back to a live snapshot, so it writes different entries in the same term."""
     cluster, b = committed(*"vwxyz")
     entries = b.disk.read(4, 6)
     other = seal(entry(b, 3), 1, "other")

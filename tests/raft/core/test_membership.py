@@ -1,4 +1,4 @@
-"""Membership changes (Raft thesis ch. 4): one server at a time, in force when appended, undone when truncated."""
+"""Membership changes (Raft thesis ch. 4): one server at a time, effective when appended, reverted when truncated."""
 
 from __future__ import annotations
 
@@ -186,10 +186,10 @@ def test_one_grows_to_three_through_two() -> None:
 
 
 def two_leaders_with_disjoint_quorums(core_type: type[RaftCore]) -> None:
-    """The published flaw of single-server changes: a adds e, then b, elected by b, c, d, removes d.
+    """The published bug in single-server changes: a adds e, then b, elected by b, c and d, removes d.
 
-    a's five {a, d, e} and b's three {b, c} have majorities that do not meet. The guard of the own term makes b commit
-    an entry on three of four first, and then a cannot win any more.
+    The majority {a, d, e} of a's five voters and the majority {b, c} of b's three are disjoint. The guard requires b to
+    first commit an entry of its own term on three of four voters, after which a can no longer win.
     """
     cluster = Cluster("abcde", membership=members("abcd", "e"), core_type=core_type)
     a, b = cluster.elect("a"), cluster["b"]
@@ -277,7 +277,7 @@ def test_a_removed_leader_commits_its_removal_without_counting_itself_and_hands_
 
 
 def test_a_removed_leader_takes_nothing_more_and_stays_until_what_it_took_is_committed() -> None:
-    """No later leader would tell it: whoever waits for those entries would hear nothing until the deadline."""
+    """No later leader would notify it, so the proposers of those entries would wait until their deadline."""
     cluster, leader = grown("abcd", "abcd")
     removal = leader.core.change_membership(members("bcd"), leader.now_ms)
     leader.turn()
@@ -288,7 +288,7 @@ def test_a_removed_leader_takes_nothing_more_and_stays_until_what_it_took_is_com
     assert leader.has(Role.LEADER)
     with pytest.raises(Transferring):
         leader.propose("too late")
-    leader.tick(200)  # a beat's answer opens replication again
+    leader.tick(200)  # a heartbeat response resumes replication
     cluster.settle()
     assert leader.core.commit == leader.core.last.index == removal + 1
     assert leader.has(Role.LEARNER)

@@ -1,4 +1,4 @@
-"""PreVote, CheckQuorum and stickiness (Raft thesis 4.2.3, 6.4.1, 9.6): leaders that work are left in peace."""
+"""PreVote, CheckQuorum and leader stickiness (Raft thesis 4.2.3, 6.4.1, 9.6): a working leader is not disrupted."""
 
 from __future__ import annotations
 
@@ -145,7 +145,7 @@ def test_a_deposed_leader_returns_as_a_follower() -> None:
 
 
 def converges(cluster: Cluster) -> int:
-    """The leader that a quorum works with stays; returns how many terms that took."""
+    """Check that the cluster settles on a stable leader, and return the number of terms that it took."""
     cluster.time(6_000)
     first = cluster.leader()
     assert first is not None
@@ -267,7 +267,7 @@ def test_a_pre_vote_refused_by_stickiness_is_repeated_soon_although_a_dead_voter
     cluster.elect("a")
     cluster.time(300)
     cluster["a"].crash()
-    cluster["b"].core.link_down("a", cluster["b"].now_ms)  # c hears of it later
+    cluster["b"].core.link_down("a", cluster["b"].now_ms)  # c notices later
     cluster.time(140)
     assert cluster.leader() is None
     start = cluster["c"].now_ms

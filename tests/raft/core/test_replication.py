@@ -1,4 +1,4 @@
-"""Replication (Raft paper 5.3): where logs meet, what is sent, and what a lost message costs."""
+"""Log replication (Raft paper 5.3): finding the match point, what is sent, and recovery from lost messages."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def peer(leader: Replica, node: str) -> PeerStatus:
 
 
 def request(log: list[Entry], first: int, last: int, *, term: int, commit: int = 0, to: str = "b") -> AppendRequest:
-    """Entries (first..last] of a leader's log, as it would send them."""
+    """Return the request in which a leader sends the entries (first, last] of its log."""
     prev = EntryId.of(log[first - 1]) if first else ZERO
     end = EntryId.of(log[last - 1]) if last else ZERO
     return AppendRequest(term, "a", to, prev, end, commit, 0, tuple(log[first:last]))
@@ -315,7 +315,7 @@ def test_a_peer_that_was_installed_is_asked_where_it_stands_and_not_installed_ag
     cluster.settle()
     cluster["a"].crash()
     cluster["a"].start()
-    leader = cluster.elect("b")  # it has never heard an acknowledgement of c's
+    leader = cluster.elect("b")  # b has never received an acknowledgement from c
     cluster.settle()
     for node in "ab":
         cluster[node].disk.dropped = 5

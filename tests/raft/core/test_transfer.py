@@ -1,4 +1,4 @@
-"""Handing leadership over (Raft thesis 3.10): bounded, and never a reason for a group to refuse writes for long."""
+"""Leadership transfer (Raft thesis 3.10) ends within a bounded time, so it never blocks writes for long."""
 
 from __future__ import annotations
 

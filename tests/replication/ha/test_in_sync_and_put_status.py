@@ -1,4 +1,4 @@
-"""Who is in sync, and what producers are told: pure, with time as a number."""
+"""The pure rules for the in-sync set and for the status that producers receive."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Entry:
 def reported(
     entry: Entry, acknowledged: int, durable: int, now: float, term: int = 256, **config: object
 ) -> EntryFate | Shortfall | None:
-    """What its producers hear; None: nothing yet."""
+    """Return the result for the entry's producers, or None if it is still pending."""
     settings = HaConfig(**config)  # type: ignore[arg-type]  # keywords of the caller
     outcome = put_status(settings, entry, term, acknowledged, durable, now, NO_LEADER)
     if outcome is None:

@@ -1,4 +1,4 @@
-"""What counts and who leads, strategy by strategy, and while a group moves: the pure rules, on a view of a core."""
+"""The pure commit and leadership rules of each strategy, and during a switch between strategies."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def membership(
 
 @dataclass
 class View:
-    """As much of a core as rules look at."""
+    """The subset of a Raft core that the rules read."""
 
     membership: Membership
     id: str = "n0"
@@ -46,7 +46,7 @@ class View:
     last: EntryId = field(default_factory=lambda: EntryId(20, 256, 0, 0))
     before: Membership | None = None
     index: int = 1
-    """Of the membership entry."""
+    """The index of the membership entry."""
 
     @property
     def memberships(self) -> Memberships:
@@ -172,7 +172,7 @@ def test_a_returning_master_goes_on_alone_where_it_has_all_it_acknowledged() -> 
 
 
 def test_a_slave_gives_up_what_only_the_masters_own_epoch_has() -> None:
-    """What the master was killed while writing; never what another one, or a log that may be short, lacks."""
+    """It yields only what the returning master was writing when killed, never to another candidate or a doubtful log."""
     back = View(membership("sync"), role=Role.CANDIDATE, term=512, vote="n0")
     assert rules().resumes(back.core)
     assert not rules(belief=Belief.DOUBTED).resumes(back.core)

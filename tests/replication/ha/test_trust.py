@@ -1,4 +1,4 @@
-"""What is believed of a log, from stop to stop: only a leader's commit ends a doubt."""
+"""Trust in a log across restarts: only a leader's commit clears a doubt."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Log:
 
 
 async def started(fs: MemoryFileSystem, boot: str, result: LogCondition) -> tuple[Trust, GroupRules]:
-    """A replica that starts in this life of the machine, its log found in this state."""
+    """Start a replica with this boot id, and with its log recovered in this condition."""
     rules = GroupRules()
     trust = Trust(fs, boot, rules)
     await trust.validate(cast("CommitLog", Log(result)))

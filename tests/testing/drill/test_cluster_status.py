@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.computes]
 
 
 def status(cluster: LocalCluster) -> tuple[int, str, str]:
-    """Exit status, state of the only group, and the error line."""
+    """Return the exit status, the state of the only replica group, and the error line."""
     command = [sys.executable, "-m", "trimq", "cluster", "status", "--json", "--dir", str(cluster.directory)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=120)
     return done.returncode, json.loads(done.stdout)["groups"]["broker-a"]["state"], done.stderr.strip()

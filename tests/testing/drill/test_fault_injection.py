@@ -1,4 +1,4 @@
-"""The world that breaks on command: real files and real sockets, with what the trouble file says in between."""
+"""Fault injection for real files and sockets, controlled by the fault file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Nodes in network namespaces: the commands that cut and mend, and a cluster that is not on loopback."""
+"""Nodes in network namespaces: the commands that partition and heal them, and a cluster that is not on loopback."""
 
 from __future__ import annotations
 

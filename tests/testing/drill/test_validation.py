@@ -1,4 +1,4 @@
-"""Each rule of the drill's verdict: a good history passes, a planted violation is caught."""
+"""Each rule of the drill's checker accepts a valid history and catches a planted violation."""
 
 from __future__ import annotations
 
