@@ -24,7 +24,7 @@ DENIED = ResponseCode.NO_PERMISSION
 
 @asynccontextmanager
 async def consumers(**topics: str) -> AsyncIterator[list[User]]:
-    """Yield the admin and, for each group, an account that may read one topic. Each topic holds its name as a message."""
+    """Yield the admin and, for each group, an account that may read one topic, which holds its own name."""
     (first, one), (second, other) = ((Credentials(name, f"s3cret-of-{name}"), it) for name, it in topics.items())
     async with (
         with_accounts() as (replica, _, admin, _, world),

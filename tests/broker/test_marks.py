@@ -1,4 +1,4 @@
-"""The broker's internal message properties are hidden from applications, which cannot set them either."""
+"""The broker's internal message properties are hidden from applications, and dropped from their sends."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ async def test_a_follower_never_corrects_an_offset(autojump_clock: MockClock) ->
 
 
 async def test_a_leader_who_may_be_deposed_corrects_no_offset(autojump_clock: MockClock) -> None:
-    """A leader that was paused must not rewind a consumer to its own stale end of the queue."""
+    """A leader that has lost its quorum must not rewind a consumer to its own stale end of the queue."""
     async with open_cluster() as cluster:
         leader = await cluster.ready()
         async with open_user(cluster.world, leader.replica().address) as user:

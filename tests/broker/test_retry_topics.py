@@ -120,7 +120,7 @@ async def test_after_a_change_from_pop_only_the_retry_comes_again(sim: Simulatio
 
 
 async def store_as_before(replica: Replica, user: User, subscriptions: dict[str, str]) -> None:
-    """Store state as an earlier release did: offsets without subscription records, and retries under one shared name."""
+    """Store an earlier release's state: offsets without subscription records, and retries in one shared topic."""
     admission = replica.admission
     await admission.apply([TopicPut(admission.view.tables.topics.highest + 1, LEGACY, 1, 1)])
     for group, topic in subscriptions.items():

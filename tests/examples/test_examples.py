@@ -46,7 +46,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def wait_settled(cluster: LocalCluster) -> None:
-    """Wait until every replica group has its preferred leader. A new cluster transfers leadership in its first second."""
+    """Wait until every replica group has its preferred leader, which takes a new cluster about a second."""
     deadline = time.monotonic() + 30  # noqa: TID251 - real processes
     while True:
         leaders = [group.leader for group in query(cluster).values()]

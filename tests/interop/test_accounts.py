@@ -63,7 +63,7 @@ ACCOUNT, TLS = ", with an account", ", with an account over TLS"
 
 @contextmanager
 def guarded(home: Path, monkeypatch: pytest.MonkeyPatch, how: str = ACCOUNT, **more: str) -> Iterator[LocalCluster]:
-    """Start a cluster with one account, whose credentials are put in the environment. With TLS, plaintext is refused."""
+    """Start a cluster with one account, and put its credentials in the environment. With TLS, plaintext is refused."""
     monkeypatch.setenv("TRIMQ_USER", ADMIN["user"])
     monkeypatch.setenv("TRIMQ_SECRET", ADMIN["secret"])
     settings = {"aclEnable": "true", "initAuthenticationUser": '{{"username":"{user}","password":"{secret}"}}'}

@@ -37,7 +37,7 @@ def test_ten_thousand_messages_and_three_leader_kills(client: Foreign, tmp_path:
 
 
 def send_and_push(client: Foreign, command: list[str], cluster: LocalCluster, home: Path, how: str = "") -> None:
-    """Send and consume concurrently while leaders are killed. Record both rows, with `how` appended to their features."""
+    """Send and consume while leaders are killed. Record both rows, with `how` appended to their features."""
     namesrv, topic = cluster.namesrv_address, "foreign"
     create_topic(namesrv, topic)
     killer = Killer(cluster)

@@ -95,7 +95,7 @@ class ReplicatorNode(Machine):
             await self._run_group(node, group, task_status=trio.TASK_STATUS_IGNORED)
 
     async def _join(self, replicator: RaftReplicator, group: str) -> None:
-        """Do what a broker does through the name server: an empty master forms the group, and an empty slave joins it."""
+        """Stand in for the name server: an empty master forms the group, and an empty slave joins it."""
         while True:
             await trio.sleep(0.05)
             others = [r.replicator for r in self.cluster.replicas(group) if r.replicator is not replicator]

@@ -338,7 +338,7 @@ async def test_a_failed_disk_is_tried_again_soon_where_another_replica_leads(aut
 async def test_a_disk_that_fails_in_the_background_ends_the_group_for_reopening_without_any_write(
     autojump_clock: MockClock,
 ) -> None:
-    """If the preallocated segment cannot be written, the replica must try again later."""
+    """If the preallocated segment cannot be written, the replica must report a failure and recover on restart."""
     async with cluster() as c:
         leader = await filled(c)
         victim = followers(c, leader)[0]

@@ -21,7 +21,7 @@ LATER = [b"later 1", b"later 2"]
 
 
 async def old_copy(c: Cluster, leader: Replica, victim: ReplicatorNode, *, cold: bool = True) -> None:
-    """Leave `victim` down with a disk from before `LATER`, which it acknowledged. With `cold`, copy it while stopped."""
+    """Leave `victim` down with a disk from before `LATER`, which it acknowledged. `cold` copies a stopped node."""
     await put_all(leader, [b"before"])
     await c.settled("g")
     if cold:

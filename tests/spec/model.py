@@ -121,8 +121,7 @@ class Subscription:
     via_follower: bool = False
     """Its member was online during an election, and may pop through a replica that forwards to the leader."""
     orphaned_until: float = 0
-    """Until then the leader may hold a forwarded pop of a departed member. A message that it leases loses an attempt.
-    """
+    """Until then the leader may hold a departed member's forwarded pop. A message that it leases loses an attempt."""
     unordered_until: float = 0
     """The same for an unordered pop of a logical queue. A message that it leases is released and may be reordered."""
     reset_at: float = -inf

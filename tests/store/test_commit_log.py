@@ -194,7 +194,7 @@ async def test_side_files_spare_the_reading_of_sealed_segments() -> None:
     async with open_commit_log(fs) as log:
         assert [log.entry_id(e.index) for e in entries] == [e.id for e in entries]
         assert reads.seen <= len(log.sealed_segments()) + 6  # header blocks, and the newest segment
-    # A corrupt side file, or one from another log, is ignored.
+    # A corrupt side file, or one of another segment, is ignored.
     path = "side/00000000000000000000"
     for wrong in (b"", fs.content(path)[:-1], fs.content("side/00000000000000065536")):
         fs.heal()

@@ -24,7 +24,7 @@ def bodies(count: int, size: int = 100) -> Sequence[bytes]:
 
 
 async def some(writer: Writer, rounds: int = 6, *, size: int = 300) -> None:
-    """Write to three queues of two topics, round-robin."""
+    """Write to the three queues of topic A in turn, and to one queue of topic B."""
     for i in range(rounds):
         await writer.send(b"A", i % 3, bodies(5, size), tag=b"t%d" % (i % 2), control=b"+A" if i == 0 else b"")
         await writer.send(b"B", 0, bodies(2, size), keys=b"k%d all" % i, control=b"+B" if i == 0 else b"")

@@ -11,8 +11,7 @@ from tests.interop.differential.transcript import ABSENT, Difference
 
 PAGE = Path(__file__).parents[3] / "docs" / "protocol.md"
 Row = list[list[str]]
-"""For each part of a `Difference`, patterns of which one must match. An empty list matches any value that is present.
-"""
+"""For each part of a `Difference`, patterns of which one must match. An empty list matches any present value."""
 
 
 def listed() -> list[Row]:

@@ -53,7 +53,7 @@ class Server:
     def __call__(
         self, name: str, code: int, body: object = b"", /, *, only: Callable[[Any], object] | None = None, **ext: object
     ) -> Command:
-        """Send a request and record its response if it has a name. `only` selects the deterministic part of its body."""
+        """Send a request, and record the response if named. `only` selects the deterministic part of its body."""
         fields = {
             key: str(it).lower() if isinstance(it, bool) else str(it) for key, it in ext.items() if it is not None
         }

@@ -201,7 +201,7 @@ class Cluster:
             replica.transfers.append(ready.transfer)
 
     def _fill(self, replica: Replica, message: Message) -> Message | None:
-        """Fill a request with entries from the disk and the core, as a driver does. Return None if they do not match."""
+        """Fill a request with entries from the disk and the core, as a driver does. Return None on a mismatch."""
         if not isinstance(message, AppendRequest) or message.last == message.prev:
             return message
         first, last = message.prev.index + 1, message.last.index

@@ -172,7 +172,7 @@ def test_a_returning_master_goes_on_alone_where_it_has_all_it_acknowledged() -> 
 
 
 def test_a_slave_gives_up_what_only_the_masters_own_epoch_has() -> None:
-    """It yields only what the returning master was writing when killed, never to another candidate or a doubtful log."""
+    """It yields only what the returning master was writing when killed, and only if that log is trusted."""
     back = View(membership("sync"), role=Role.CANDIDATE, term=512, vote="n0")
     assert rules().resumes(back.core)
     assert not rules(belief=Belief.DOUBTED).resumes(back.core)
