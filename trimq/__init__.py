@@ -93,7 +93,7 @@ __all__ = [
     "errors",
 ]
 
-_HOME = {
+_MODULES = {
     "Admin": "trimq.admin.api",
     "Batch": "trimq.client.model",
     "Client": "trimq.client.client",
@@ -136,10 +136,10 @@ _HOME = {
 def __getattr__(name: str) -> object:
     if name == "errors":
         return import_module("trimq.errors")
-    home = _HOME.get(name)
-    if home is None:
+    module = _MODULES.get(name)
+    if module is None:
         raise AttributeError(f"module 'trimq' has no attribute {name!r}")
-    value: object = getattr(import_module(home), name)
+    value: object = getattr(import_module(module), name)
     globals()[name] = value
     return value
 

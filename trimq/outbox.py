@@ -255,14 +255,14 @@ def _explain_sqlite_errors() -> Iterator[None]:
     except sqlite3.OperationalError as error:
         if "no such table" in str(error):
             advice = "call trimq.outbox.create(db) once first"
-        elif _will_pass(error):
+        elif _is_transient(error):
             advice = "nothing was written: roll back and retry the transaction, or give connect() a longer timeout"
         else:
             advice = "nothing was written"
         raise BadRequest(f"cannot write to the outbox: {error}", advice=advice) from error
 
 
-def _will_pass(error: sqlite3.OperationalError) -> bool:
+def _is_transient(error: sqlite3.OperationalError) -> bool:
     """Return whether the error is transient: the database is locked or full, not corrupt or missing."""
     return error.sqlite_errorcode & 0xFF in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_FULL)
 
@@ -358,8 +358,8 @@ class _Sqlite:
             db.execute("COMMIT")
             return result
 
-    def will_pass(self, error: Exception) -> bool:
-        return isinstance(error, sqlite3.OperationalError) and _will_pass(error)
+    def is_transient(self, error: Exception) -> bool:
+        return isinstance(error, sqlite3.OperationalError) and _is_transient(error)
 
     def close(self) -> None:
         pass
@@ -396,7 +396,7 @@ class _Postgres:
             self.close()
             raise
 
-    def will_pass(self, error: Exception) -> bool:
+    def is_transient(self, error: Exception) -> bool:
         return isinstance(error, self._lost)
 
     def close(self) -> None:
@@ -487,7 +487,7 @@ class Relay:
             try:
                 return await anyio.to_thread.run_sync(partial(self._place.transact, work, *args))
             except Exception as error:
-                if not self._place.will_pass(error):
+                if not self._place.is_transient(error):
                     raise
                 if not waits:
                     log.warning(

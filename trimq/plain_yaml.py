@@ -20,7 +20,7 @@ __all__ = ["YamlMapping", "YamlValue", "read_yaml"]
 
 YamlValue: TypeAlias = "str | list[YamlValue] | YamlMapping"
 
-_STAND_IN: Final = "\uf8ff"
+_PLACEHOLDER: Final = "\uf8ff"
 """The placeholder for bytes of an unknown code page. It may appear in comments, but not in values."""
 
 
@@ -71,7 +71,7 @@ for _tag in ("bool", "timestamp"):
 
 def read_yaml(data: str | bytes) -> YamlMapping:
     """Parse a YAML mapping from text or a file's bytes. Raises `ValueError` with the line number."""
-    text = re.sub(UNDECODED, _STAND_IN, decode(data) if isinstance(data, bytes) else data)
+    text = re.sub(UNDECODED, _PLACEHOLDER, decode(data) if isinstance(data, bytes) else data)
     try:
         value = _plain(_Loader(text).get_single_data(), {})
     except yaml.MarkedYAMLError as error:
@@ -109,6 +109,6 @@ def _plain(value: Any, known: dict[int, YamlValue], line: int = 0) -> YamlValue:
         return items
     if value is None:
         return ""
-    if isinstance(value, str) and _STAND_IN in value:
+    if isinstance(value, str) and _PLACEHOLDER in value:
         raise ValueError(f"line {line}: a value has characters in an unknown code page: save the file as UTF-8")
     return str(value)

@@ -21,8 +21,8 @@ NAMES = ("broker", "namesrv", "raft")
 class ServerFinder:
     """A finder for trimq's server packages that defers to all other finders."""
 
-    def __init__(self, home: str) -> None:
-        self._home = home
+    def __init__(self, root: str) -> None:
+        self._root = root
 
     def find_spec(self, name: str, path: Sequence[str] | None = None, target: object = None) -> ModuleSpec | None:
         package, _, module = name.partition(".")
@@ -30,10 +30,10 @@ class ServerFinder:
             return None
         from importlib.util import spec_from_file_location
 
-        folder = os.path.join(self._home, package)
+        folder = os.path.join(self._root, package)
         if not module:
-            ours = os.path.join(folder, "__init__.py")
-            return self._users(name) or spec_from_file_location(name, ours, submodule_search_locations=[folder])
+            init_file = os.path.join(folder, "__init__.py")
+            return self._users(name) or spec_from_file_location(name, init_file, submodule_search_locations=[folder])
         # For `python -m broker` next to a user's `raft`, run this file, which loads the servers under private names.
         if folder in (path or ()) and any(map(self._users, NAMES)):
             return spec_from_file_location(name, __file__)
@@ -56,8 +56,8 @@ def _has_code(folder: str) -> bool:
 
 def install() -> None:
     if not any(isinstance(finder, ServerFinder) for finder in sys.meta_path):
-        home = os.path.join(os.path.dirname(os.path.abspath(__file__)), "trimq", "_servers")
-        sys.meta_path.insert(0, ServerFinder(home))
+        root = os.path.join(os.path.dirname(os.path.abspath(__file__)), "trimq", "_servers")
+        sys.meta_path.insert(0, ServerFinder(root))
 
 
 if __name__ == "__main__":

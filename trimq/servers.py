@@ -25,11 +25,11 @@ __all__ = ["BUILTINS", "broker", "main", "namesrv"]
 
 NAMES = ("broker", "namesrv", "raft")
 PRIVATE = "trimq_"
-OURS = ("trimq.sim.", "trimq.testing.")
+IMPORTERS = ("trimq.sim.", "trimq.testing.")
 """The prefixes of the library modules that import servers."""
 
 _HERE = Path(__file__).resolve().parent
-HOME = _HERE / "_servers" if (_HERE / "_servers").is_dir() else _HERE.parent
+SERVERS_DIR = _HERE / "_servers" if (_HERE / "_servers").is_dir() else _HERE.parent
 """The directory of the server packages: `trimq/_servers` in an installation, or the root of a checkout."""
 
 
@@ -39,7 +39,7 @@ def _taken() -> bool:
     for name in NAMES:
         loaded = sys.modules.get(name)
         spec = loaded.__spec__ if loaded is not None else find_spec(name)
-        if spec is None or spec.origin is None or Path(spec.origin).resolve() != HOME / name / "__init__.py":
+        if spec is None or spec.origin is None or Path(spec.origin).resolve() != SERVERS_DIR / name / "__init__.py":
             return True
     return False
 
@@ -75,11 +75,11 @@ class _Finder(MetaPathFinder):
         top, _, rest = fullname.partition(".")
         if top.removeprefix(PRIVATE) in NAMES and top.startswith(PRIVATE):
             if not rest:
-                folder = HOME / top.removeprefix(PRIVATE)
+                folder = SERVERS_DIR / top.removeprefix(PRIVATE)
                 return spec_from_file_location(
                     fullname, folder / "__init__.py", submodule_search_locations=[str(folder)]
                 )
-        elif not fullname.startswith(OURS):
+        elif not fullname.startswith(IMPORTERS):
             return None
         spec = PathFinder.find_spec(fullname, path)
         if spec is not None and isinstance(spec.loader, SourceFileLoader):

@@ -91,7 +91,7 @@ class Parser:
 
 # --- common syntax
 
-_REMARK = re.compile(r"(?:^|\s)(?:#|//).*", re.DOTALL)
+_COMMENT = re.compile(r"(?:^|\s)(?:#|//).*", re.DOTALL)
 _QUOTED = re.compile(
     r"""(?:"([^"]*)"|'([^']*)'|[“”„]([^“”„"]*)[“”"]|[‘’]([^‘’']*)[‘’'])(?:\s+(?:#|//).*)?""", re.DOTALL
 )
@@ -108,13 +108,13 @@ def plain(value: str) -> str:
     quoted = _QUOTED.fullmatch(value)
     if quoted is not None:
         return trim(next(found for found in quoted.groups() if found is not None))
-    return trim(_REMARK.sub("", value))
+    return trim(_COMMENT.sub("", value))
 
 
 def parts(value: str) -> list[str]:
     """Split a list at `;`, `,` and whitespace, including their full-width Chinese and Japanese forms."""
-    pieces = re.split(r"[;,、\s]+", unicodedata.normalize("NFKC", plain(value)))
-    return [found for piece in pieces if (found := plain(piece))]
+    entries = re.split(r"[;,、\s]+", unicodedata.normalize("NFKC", plain(value)))
+    return [found for entry in entries if (found := plain(entry))]
 
 
 def known_key(key: str, known: Iterable[str]) -> str | None:

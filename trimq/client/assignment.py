@@ -96,7 +96,7 @@ class Assignment:
         self._refusals: dict[Queue, Refusals] = {}
         self._skipped: set[str] = set()
         """The topics for which the warning about skipping existing messages was logged."""
-        self._one_at_a_time = anyio.Lock()
+        self._rebalance_lock = anyio.Lock()
         """Held during a rebalance."""
         self._shares = Shares(instance, self._api, group, options.allocation, everything=options.broadcast)
         self._released: dict[Queue, int | None] = {}
@@ -183,7 +183,7 @@ class Assignment:
 
     async def _join(self) -> None:
         patience = anyio.current_time() + MISSING_S
-        await self._instance.beat()
+        await self._instance.heartbeat_all()
         for topic in self._missing():
             await self._instance.routes.refresh(topic)  # the leaders have created the group's retry topic by now
         while not await self._rebalance():
@@ -242,10 +242,10 @@ class Assignment:
         self._scope.cancel()
         with anyio.move_on_after(2 * FLUSH_S + SETTLE_S, shield=True):
             await self._ended.wait()
-            await self._let_go(tuple(self.readers))
+            await self._release(tuple(self.readers))
             if self._ordered:
                 # locks that were acquired for queues without a reader yet
-                await self._locks.give_back(self._locks.held)
+                await self._locks.release(self._locks.held)
 
     def forget_topics(self) -> None:
         """Undo `discover`."""
@@ -266,38 +266,38 @@ class Assignment:
 
     async def _rebalance(self) -> bool:
         """Acquire and release queues, and return whether the assignment is complete."""
-        async with self._one_at_a_time:
-            return await self._rebalance_alone()
+        async with self._rebalance_lock:
+            return await self._rebalance_locked()
 
-    async def _rebalance_alone(self) -> bool:
+    async def _rebalance_locked(self) -> bool:
         topics = {topic: topic != self.retry_topic for topic in self.topics}
         change = await self._shares.change(topics, frozenset(self.readers))
         if change.lost:
-            await self._let_go(change.lost)
+            await self._release(change.lost)
         free = change.gained
         if self._ordered and free:
             free = await self._locks.take(free)
-        taken = await self._take_up_all(free)
+        taken = await self._acquire_all(free)
         if taken or change.lost:
             self._notify(frozenset(taken), frozenset(change.lost))
         return change.complete and len(taken) == len(change.gained)
 
-    async def _take_up_all(self, queues: Iterable[Queue]) -> list[Queue]:
+    async def _acquire_all(self, queues: Iterable[Queue]) -> list[Queue]:
         """Acquire queues concurrently, so that one without a leader does not delay the others."""
         taken: list[Queue] = []
         limiter = anyio.CapacityLimiter(PARALLEL)
 
-        async def take_up(queue: Queue) -> None:
+        async def acquire(queue: Queue) -> None:
             async with limiter:
-                if await self._take_up(queue):
+                if await self._acquire(queue):
                     taken.append(queue)
 
         async with anyio.create_task_group() as tasks:
             for queue in queues:
-                tasks.start_soon(take_up, queue)
+                tasks.start_soon(acquire, queue)
         return taken
 
-    async def _take_up(self, queue: Queue) -> bool:
+    async def _acquire(self, queue: Queue) -> bool:
         try:
             offset = await self._first_offset(queue)
         except TrimqError as error:
@@ -350,13 +350,13 @@ class Assignment:
             return await self._api.offset_at(queue, joined_ms)
         return await self._api.offset_of(queue, start)
 
-    async def _let_go(self, queues: tuple[Queue, ...]) -> None:
+    async def _release(self, queues: tuple[Queue, ...]) -> None:
         """Release queues. This is shielded, because a partly released queue would stay locked for a minute."""
         with anyio.CancelScope(shield=True):
             if self._ordered:
                 await self._settle(queues)
             with anyio.move_on_after(FLUSH_S):
-                await self._hand_over(queues)
+                await self._commit_and_unlock(queues)
 
     async def _settle(self, queues: tuple[Queue, ...]) -> None:
         """Wait for the queues' running handlers, so that in strict order the next owner starts after their work."""
@@ -365,9 +365,9 @@ class Assignment:
             async with anyio.create_task_group() as tasks:
                 for reader in readers:
                     reader.scope.cancel()
-                    tasks.start_soon(self._sink.settle, reader.holding)
+                    tasks.start_soon(self._sink.settle, reader.lease)
 
-    async def _hand_over(self, queues: tuple[Queue, ...]) -> None:
+    async def _commit_and_unlock(self, queues: tuple[Queue, ...]) -> None:
         consumed: dict[Queue, int] = {}
         busy: list[Queue] = []
         for queue in queues:
@@ -375,7 +375,7 @@ class Assignment:
             if reader is None:
                 continue  # already released: a rebalance and a lost lock coincided
             consumed[queue], self._released[queue] = reader.process.commit_offset, reader.uid
-            if not self._sink.is_settled(reader.holding):
+            if not self._sink.is_settled(reader.lease):
                 busy.append(queue)
             reader.drop()
         if self._local is not None:
@@ -392,7 +392,7 @@ class Assignment:
                     extra={"queue": str(queue)},
                 )
                 self._locks.forget(queue)
-            await self._locks.give_back(consumed)
+            await self._locks.release(consumed)
 
     def _notify(self, gained: frozenset[Queue], lost: frozenset[Queue]) -> None:
         held = frozenset(self.readers)
@@ -413,6 +413,6 @@ class Assignment:
             lost = frozenset(queue for queue in queues if queue in self.readers and not self._locks.trusted(queue))
             if lost:
                 log.warning("queue locks lost", extra={"group": self._group, "queues": len(lost)})
-                await self._let_go(tuple(sorted(lost)))
+                await self._release(tuple(sorted(lost)))
                 self._notify(frozenset(), lost)
                 self.rebalance_soon()

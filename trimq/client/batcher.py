@@ -55,7 +55,7 @@ __all__ = [
 ]
 
 REQUESTS_MAX = 64
-"""The limit on unsettled requests per accumulator. It bounds a broker's state per producer, and a failover's resends.
+"""The limit on unsettled requests per accumulator. It bounds the broker's state and the resends at a failover.
 """
 
 BATCH_BYTES_MAX = 256 * 1024
@@ -356,14 +356,14 @@ class Accumulator:
 
     def next_request(self) -> SealedBatch | None:
         """Return the next request to transmit, or None if nothing can be sent until a response or message arrives."""
-        request = self._repetition() or self._seal()
+        request = self._next_retry() or self._seal()
         if request is not None:
             request.epoch = self.epoch
             request.in_flight += 1
             request.attempts += 1
         return request
 
-    def _repetition(self) -> SealedBatch | None:
+    def _next_retry(self) -> SealedBatch | None:
         """Return the oldest request that must be resent, or None.
 
         In a sequenced accumulator nothing is sent past a hole, because the floor only covers the hole once everything
@@ -454,7 +454,7 @@ class Accumulator:
         unsettled = self._unsettled
         while unsettled and unsettled[-1].certain and not unsettled[-1].settled:
             request = unsettled.pop()
-            freed[0:0] = self._take_apart(request)
+            freed[0:0] = self._unseal(request)
             self._next = request.first
         return freed
 
@@ -466,9 +466,9 @@ class Accumulator:
             request.epoch = -1
             return []
         self._unsettled.remove(request)
-        return self._take_apart(request)
+        return self._unseal(request)
 
-    def _take_apart(self, request: SealedBatch) -> list[Slot]:
+    def _unseal(self, request: SealedBatch) -> list[Slot]:
         self._unbusy(request.queue)
         alive = [slot for slot in request.slots if slot.outcome is None]
         for slot in alive:

@@ -75,7 +75,7 @@ class Link:
 
 
 @dataclass(slots=True)
-class _Greeting:
+class _ConnectAttempt:
     """A connection attempt in progress. All waiters share its failure, instead of each trying again in turn."""
 
     done: anyio.Event = field(default_factory=anyio.Event)
@@ -90,7 +90,7 @@ class Links:
         self._client_id = client_id
         self._introduce = introduce
         self._links: dict[str, Link] = {}
-        self._greeting: dict[str, _Greeting] = {}
+        self._connecting: dict[str, _ConnectAttempt] = {}
         self._pinged: dict[str, float] = {}
         """For each address with an outstanding ping, the time at which it was sent."""
 
@@ -110,15 +110,15 @@ class Links:
             link = self.open(addr)
             if link is not None:
                 return link
-            greeting = self._greeting.get(addr)
-            if greeting is None:
-                return await self._greet(addr)
-            await greeting.done.wait()
-            if greeting.failure is not None:
-                raise Disconnected(greeting.failure)
+            attempt = self._connecting.get(addr)
+            if attempt is None:
+                return await self._connect(addr)
+            await attempt.done.wait()
+            if attempt.failure is not None:
+                raise Disconnected(attempt.failure)
 
-    async def _greet(self, addr: str) -> Link:
-        greeting = self._greeting[addr] = _Greeting()
+    async def _connect(self, addr: str) -> Link:
+        attempt = self._connecting[addr] = _ConnectAttempt()
         try:
             channel = await self._remoting.channel(addr)
             hello = Command(code=RequestCode.HELLO, body=Hello.of_trimq(self._client_id).to_json())
@@ -128,16 +128,16 @@ class Links:
             except TimeoutError as error:
                 channel.close(f"{addr} did not respond to HELLO within {HELLO_S:g} s")
                 raise Disconnected(channel.close_reason) from error
-            ours = response.code == ResponseCode.SUCCESS and "sequences" in Hello.from_json(response.body).features
-            link = self._links[addr] = Link(addr, channel, ours, ours or response.version >= VERSION_5)
+            is_trimq = response.code == ResponseCode.SUCCESS and "sequences" in Hello.from_json(response.body).features
+            link = self._links[addr] = Link(addr, channel, is_trimq, is_trimq or response.version >= VERSION_5)
             self._introduce(link)
             return link
         except Disconnected as error:
-            greeting.failure = error.message
+            attempt.failure = error.message
             raise
         finally:
-            del self._greeting[addr]
-            greeting.done.set()
+            del self._connecting[addr]
+            attempt.done.set()
 
     async def run(self) -> None:
         """Close unresponsive connections, so that their requests fail over. Runs until cancelled."""
@@ -176,7 +176,7 @@ ATTEMPT_S = 3.0
 HOPS_MAX = 3
 """The number of leader hints followed, or replicas tried, before backing off."""
 
-NOT_NOW = frozenset(
+RETRIABLE_CODES = frozenset(
     {
         ResponseCode.SERVICE_NOT_AVAILABLE,
         ResponseCode.SYSTEM_BUSY,
@@ -225,12 +225,12 @@ class Instance:
         self.namesrv = NameServers(namesrv, remoting, rng)
         self.routes = Routes(self.namesrv, rng, self._new_group)
         self.links = Links(remoting, client_id, self._introduce)
-        self._ours: dict[str, bool] = {}
+        self._is_trimq: dict[str, bool] = {}
         """For each replica group that has responded, whether its brokers are trimq's."""
         self._producers: dict[str, int] = {}
         self._consumers: list[Consuming] = []
         self._heartbeat_due = anyio.Event()
-        self._unwelcome: Denied | None = None
+        self._denied: Denied | None = None
         self._conflicts = FilterConflicts()
         self._served: dict[int, Callable[[str, Command], Command | None]] = {}
         self._features: dict[object, Any] = {}  # Any: maps each feature class to its single instance
@@ -270,7 +270,7 @@ class Instance:
                         continue
                     news = self.note_leader(view, response)
                     unknown = response.code == ResponseCode.SYSTEM_ERROR and "leaderTerm" in response.ext
-                    if response.code not in NOT_NOW and not unknown:
+                    if response.code not in RETRIABLE_CODES and not unknown:
                         return response
                     last = refusal(response, addr)
                     if not news:
@@ -314,7 +314,7 @@ class Instance:
         raise Disconnected(f"no response from the leader of {group}")
 
     def _targets(self, view: GroupView) -> list[str]:
-        return view.targets(replicas=self._ours.get(view.name, False))
+        return view.targets(replicas=self._is_trimq.get(view.name, False))
 
     def targets(self, group: str) -> list[str]:
         """Return the addresses to try for a request to a replica group's leader, best first."""
@@ -325,7 +325,7 @@ class Instance:
         hint = LeaderHint.find(response.ext)
         if hint is None:
             return False
-        self._ours[view.name] = True
+        self._is_trimq[view.name] = True
         return view.hinted(self.namesrv.advertised.get(hint.leader_addr, hint.leader_addr), hint.leader_term)
 
     # Memberships
@@ -370,11 +370,11 @@ class Instance:
         """Send a heartbeat on a new link, because a broker drops a client's memberships with its connection."""
         for view in self.routes.groups:
             if link.addr in view.all_addresses:
-                self._ours[view.name] = link.is_trimq
+                self._is_trimq[view.name] = link.is_trimq
                 if self._producers or self._consumers:
-                    beat = self._heartbeat()
-                    beat.opaque = link.channel.next_opaque()
-                    link.channel.submit(link.channel.request(beat), beat.opaque, lambda _reply: None)
+                    heartbeat = self._heartbeat()
+                    heartbeat.opaque = link.channel.next_opaque()
+                    link.channel.submit(link.channel.request(heartbeat), heartbeat.opaque, lambda _reply: None)
                 return
 
     def _new_group(self) -> None:
@@ -385,20 +385,20 @@ class Instance:
         """Schedule an immediate heartbeat to all brokers."""
         self._heartbeat_due.set()
 
-    async def beat(self) -> list[ConflictReport]:
+    async def heartbeat_all(self) -> list[ConflictReport]:
         """Send a heartbeat to every known broker, and wait up to 3 s for the responses.
 
         Returns each responding broker's report on members that subscribe differently. Raises `Denied` if a broker
         rejects this client, for example because its group subscribes differently or its id is in use.
         """
-        self._unwelcome = None
+        self._denied = None
         addresses = dict.fromkeys(addr for view in self.routes.groups for addr in view.all_addresses)
         reports: list[ConflictReport] = []
         async with anyio.create_task_group() as group:
             for addr in addresses:
                 group.start_soon(self._send_heartbeat, addr, reports)
-        if self._unwelcome is not None:
-            raise self._unwelcome
+        if self._denied is not None:
+            raise self._denied
         self._conflicts.note(reports)
         return reports
 
@@ -407,7 +407,7 @@ class Instance:
             try:
                 response = await (await self.links.get(addr)).channel.invoke(self._heartbeat())
                 if response.code == ResponseCode.NO_PERMISSION:
-                    self._unwelcome = Denied(f"{addr} denied the heartbeat: {response.remark}")
+                    self._denied = Denied(f"{addr} denied the heartbeat: {response.remark}")
                 conflicts = response.ext.get("conflicts")
                 reports.append(None if conflicts is None else decode_body(conflicts.encode(), dict[str, str]))
             except Disconnected as error:
@@ -420,7 +420,7 @@ class Instance:
             self._heartbeat_due = anyio.Event()
             if self._producers or self._consumers:
                 try:
-                    await self.beat()
+                    await self.heartbeat_all()
                 except Denied as error:
                     log.warning("a broker rejected this client's heartbeat", extra={"error": error})
 

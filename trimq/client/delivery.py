@@ -15,11 +15,11 @@ from typing import Generic, TypeVar
 import anyio
 import anyio.abc
 
+from trimq.client.admin_requests import ConsumerStats
 from trimq.client.callbacks import as_async
 from trimq.client.connection import Instance
 from trimq.client.encoding import DELAY_LEVELS_S, delay_level
 from trimq.client.model import Queue, Received
-from trimq.client.operator_questions import Running
 from trimq.client.options import PushOptions
 from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.request_reply import send_reply
@@ -29,7 +29,7 @@ from trimq.errors import BadRequest, TrimqError
 from trimq.logs import library_log
 from trimq.message.retry import Failure
 
-__all__ = ["HandlerQueue", "InProcess", "Offered", "check_concurrency", "run_handlers"]
+__all__ = ["HandlerQueue", "InProcess", "ReadyQueue", "check_concurrency", "run_handlers"]
 
 log = library_log(__name__)
 
@@ -87,7 +87,7 @@ class InProcess(Generic[K, V]):
         """Whether a block was ever entered."""
         return bool(self.held) or self._quiet.is_set()
 
-    async def let_end(self) -> None:
+    async def wait_finished(self) -> None:
         """Wait up to `CLOSE_GRACE_S` for them, even if cancelled: one may be in a thread or being acknowledged."""
         if self.held:
             self._quiet = anyio.Event()
@@ -95,7 +95,7 @@ class InProcess(Generic[K, V]):
                 await self._quiet.wait()
 
 
-class Offered:
+class ReadyQueue:
     """A queue of messages that are ready for delivery. It wakes one waiter per message."""
 
     def __init__(self) -> None:
@@ -194,10 +194,10 @@ class HandlerQueue:
         instance: Instance,
         options: PushOptions,
         readers: Mapping[Queue, Reader],
-        running: Running,
+        running: ConsumerStats,
         tasks: anyio.abc.TaskGroup,
     ) -> None:
-        self.offered = Offered()
+        self.offered = ReadyQueue()
         self.in_process: InProcess[tuple[QueueLease, int], tuple[Received, float]] = InProcess()
         """Maps (queue lease, offset) to each message in a handler and its start time."""
         self._instance = instance
@@ -213,7 +213,7 @@ class HandlerQueue:
         self._paused: set[Queue] = set()
         self._first: Received | None = None
         """The first message received, until it is clear whether the application acknowledges messages."""
-        self._any_came = False
+        self._received_any = False
 
     # Called by the consumer
 
@@ -246,7 +246,7 @@ class HandlerQueue:
         first, self._first = self._first, None
         if first is None or self.in_process.was_used or self.offered.closed or first in self.offered.ready:
             return
-        process = _holding(first).process
+        process = _lease_of(first).process
         if not process.dropped and not process.is_finished(first.offset):
             log.warning(
                 "messages are received but not acknowledged, so they will be redelivered and the consumer will "
@@ -279,38 +279,38 @@ class HandlerQueue:
             and reader.queue not in self._paused
         )
 
-    def arrived(self, holding: QueueLease, messages: list[Received]) -> None:
-        if not self._any_came and messages:
-            self._any_came, self._first = True, messages[0]
+    def arrived(self, lease: QueueLease, messages: list[Received]) -> None:
+        if not self._received_any and messages:
+            self._received_any, self._first = True, messages[0]
             self._tasks.start_soon(self._watch_first)
-        self._running.pulled(holding.reader, len(messages))
+        self._running.pulled(lease.reader, len(messages))
         self._bytes_held += sum(len(message.body) for message in messages)
         if not self._options.ordered:
             self.offered.offer(messages)
-        elif holding.successors is not None:
-            holding.successors.extend(messages)
-        elif self._in_flight(holding.reader.queue):
-            holding.successors, holding.waits = deque(messages), True
+        elif lease.successors is not None:
+            lease.successors.extend(messages)
+        elif self._in_flight(lease.reader.queue):
+            lease.successors, lease.waits = deque(messages), True
         else:
-            holding.successors = deque(messages[1:])
+            lease.successors = deque(messages[1:])
             self.offered.offer(messages[:1])
 
-    def forgot(self, holding: QueueLease) -> None:
-        self._bytes_held -= holding.process.bytes_held
+    def forgot(self, lease: QueueLease) -> None:
+        self._bytes_held -= lease.process.bytes_held
 
     # Called by the messages
 
     def entered(self, message: Received) -> None:
         now = self._now()
-        self.in_process.enter((_holding(message), message.offset), (message, now))
+        self.in_process.enter((_lease_of(message), message.offset), (message, now))
         self._running.entered(message, now)
 
     def left(self, message: Received) -> None:
-        holding = _holding(message)
-        self.in_process.leave((holding, message.offset))
+        lease = _lease_of(message)
+        self.in_process.leave((lease, message.offset))
         self._running.left(message)
         if self._options.ordered:
-            self._let_next(holding.reader.queue)
+            self._let_next(lease.reader.queue)
 
     def _let_next(self, queue: Queue) -> None:
         """Wake whatever waits for an ordered queue, once it has no message in a handler."""
@@ -320,16 +320,16 @@ class HandlerQueue:
             self._settled.set()
             self._settled = anyio.Event()
         reader = self._readers.get(queue)
-        if reader is not None and reader.holding.waits and reader.holding.successors:
-            reader.holding.waits = False
-            self.offered.offer([reader.holding.successors.popleft()])
+        if reader is not None and reader.lease.waits and reader.lease.successors:
+            reader.lease.waits = False
+            self.offered.offer([reader.lease.successors.popleft()])
 
     def _in_flight(self, queue: Queue) -> bool:
         """Return whether a message of this queue is in a handler, including one from before a seek."""
         return any(busy.reader.queue == queue for busy, _ in self.in_process.held)
 
-    def finished(self, holding: QueueLease, message: Received) -> None:
-        process = holding.process
+    def finished(self, lease: QueueLease, message: Received) -> None:
+        process = lease.process
         before = len(process)
         process.finish(message.offset, len(message.body))
         if len(process) == before:
@@ -339,48 +339,48 @@ class HandlerQueue:
         self._bytes_held -= len(message.body)
         if was_full and self._bytes_held < self._limits.bytes:
             self._nudge_all()
-        elif holding.reader.waiting and self.has_capacity(holding.reader):
-            holding.reader.nudge()
-        if holding.successors:
-            self.offered.offer([holding.successors.popleft()])
+        elif lease.reader.waiting and self.has_capacity(lease.reader):
+            lease.reader.nudge()
+        if lease.successors:
+            self.offered.offer([lease.successors.popleft()])
         else:
-            holding.successors = None
+            lease.successors = None
 
-    async def suspend(self, holding: QueueLease, message: Received, after: timedelta) -> None:
-        if not holding.process.is_finished(message.offset):
-            await self._offer_later(holding, message, after.total_seconds(), attempt=message.attempt)
+    async def suspend(self, lease: QueueLease, message: Received, after: timedelta) -> None:
+        if not lease.process.is_finished(message.offset):
+            await self._offer_later(lease, message, after.total_seconds(), attempt=message.attempt)
 
-    async def settle(self, holding: QueueLease) -> None:
-        holding.leaving = True
-        holding.successors = None
-        self.offered.keep(lambda message: message._home is not holding)
-        while not self.is_settled(holding):
+    async def settle(self, lease: QueueLease) -> None:
+        lease.leaving = True
+        lease.successors = None
+        self.offered.keep(lambda message: message._home is not lease)
+        while not self.is_settled(lease):
             await self._settled.wait()
 
-    def is_settled(self, holding: QueueLease) -> bool:
-        return not self._in_flight(holding.reader.queue)
+    def is_settled(self, lease: QueueLease) -> bool:
+        return not self._in_flight(lease.reader.queue)
 
-    async def send_back(self, holding: QueueLease, message: Received, after: timedelta | None, cause: Failure) -> None:
-        if holding.process.is_finished(message.offset):
+    async def send_back(self, lease: QueueLease, message: Received, after: timedelta | None, cause: Failure) -> None:
+        if lease.process.is_finished(message.offset):
             return  # the handler timed out, and the message was already sent back
         self._running.handled(message, ok=False)
         policy = await self._retries.policy(message)
         if policy.is_last(message.attempt):
-            await self.put_aside(holding, message, after_last_attempt(message, cause))
+            await self.dead_letter(lease, message, after_last_attempt(message, cause))
         elif self._options.ordered or self._options.broadcast:  # no other member may get it, so retry locally
             delay_s = policy.delay_after(message.attempt) or 0 if after is None else after.total_seconds()
-            await self._offer_later(holding, message, delay_s)
+            await self._offer_later(lease, message, delay_s)
         else:
             level = 0 if after is None else delay_level(min(after, RETRY_MAX))
-            await self._hand_back(holding, message, self._retries.send_back(message, policy, level, cause))
+            await self._hand_back(lease, message, self._retries.send_back(message, policy, level, cause))
 
-    async def put_aside(self, holding: QueueLease, message: Received, cause: Failure) -> None:
-        await self._hand_back(holding, message, self._retries.dead_letter(message, cause))
+    async def dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None:
+        await self._hand_back(lease, message, self._retries.dead_letter(message, cause))
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
         await send_reply(self._instance, message, body, tag=tag, own=properties)
 
-    async def _hand_back(self, holding: QueueLease, message: Received, request: Awaitable[None]) -> None:
+    async def _hand_back(self, lease: QueueLease, message: Received, request: Awaitable[None]) -> None:
         try:
             await request
         except TrimqError as error:
@@ -388,18 +388,18 @@ class HandlerQueue:
                 "cannot send message back to the broker, it will be redelivered locally",
                 extra={"id": message.id, "error": error},
             )
-            await self._offer_later(holding, message, REDELIVER_S)
+            await self._offer_later(lease, message, REDELIVER_S)
         else:
-            holding.finished(message)
+            lease.finished(message)
 
     async def _offer_later(
-        self, holding: QueueLease, message: Received, delay_s: float, *, attempt: int | None = None
+        self, lease: QueueLease, message: Received, delay_s: float, *, attempt: int | None = None
     ) -> None:
         """Redeliver a message locally after a delay. Until it is finished, the commit offset cannot pass it."""
 
         async def later() -> None:
             await anyio.sleep(delay_s)
-            if not holding.process.dropped and not holding.leaving:
+            if not lease.process.dropped and not lease.leaving:
                 self.offered.offer([replace(message, attempt=message.attempt + 1 if attempt is None else attempt)])
 
         self._first = None
@@ -412,8 +412,8 @@ class HandlerQueue:
             await anyio.sleep(min(self._limits.process_s / 4, 60.0))
             before = anyio.current_time() - self._limits.process_s
             held = self.in_process.held.items()
-            for holding, message in [(holding, message) for (holding, _), (message, since) in held if since < before]:
-                if holding.process.dropped or holding.process.is_finished(message.offset):
+            for lease, message in [(lease, message) for (lease, _), (message, since) in held if since < before]:
+                if lease.process.dropped or lease.process.is_finished(message.offset):
                     continue
                 log.warning(
                     "handler timed out, the message will be redelivered elsewhere",
@@ -421,10 +421,10 @@ class HandlerQueue:
                 )
                 cause = Failure(f"in its handler for more than {self._limits.process_s:g} s")
                 policy = await self._retries.policy(message)
-                await self._hand_back(holding, message, self._retries.send_back(message, policy, 0, cause))
+                await self._hand_back(lease, message, self._retries.send_back(message, policy, 0, cause))
 
 
-def _holding(message: Received) -> QueueLease:
+def _lease_of(message: Received) -> QueueLease:
     owner = message._home
     assert isinstance(owner, QueueLease), "every message of a push consumer belongs to a queue lease"
     return owner

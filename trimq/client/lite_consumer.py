@@ -34,7 +34,7 @@ from trimq.wire.headers.pop import PopHeader
 __all__ = ["LiteConsumer", "open_lite_consumer"]
 
 SYNC_S: Final = 30.0
-GOODBYE_S: Final = 1.0
+UNSUBSCRIBE_TIMEOUT_S: Final = 1.0
 GROUPS_AT_ONCE: Final = 32
 
 
@@ -162,7 +162,10 @@ class LiteConsumer(PopConsumer):
 
     async def _leave(self) -> None:
         await super()._leave()
-        with anyio.move_on_after(GOODBYE_S, shield=True), suppress(TrimqError):  # on failure, it expires on the brokers
+        with (
+            anyio.move_on_after(UNSUBSCRIBE_TIMEOUT_S, shield=True),
+            suppress(TrimqError),
+        ):  # on failure, it expires on the brokers
             await side_by_side(
                 partial(self._send, "COMPLETE_REMOVE", [], None), self._replica_groups(), most=GROUPS_AT_ONCE
             )

@@ -400,7 +400,7 @@ class MessageOwner(Protocol):
 
     async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None: ...
 
-    async def put_aside(self, message: Received, cause: Failure) -> None: ...
+    async def dead_letter(self, message: Received, cause: Failure) -> None: ...
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None: ...
 
@@ -431,7 +431,7 @@ class Received(Message):
     """
 
     queue: Queue
-    """The queue that the message was read from. For a retry this may be a retry queue; `topic` is still the original.
+    """The queue that the message was read from. Even if it is a retry queue, `topic` is the original topic.
     """
     offset: int
     """The message's offset in `queue`."""
@@ -518,7 +518,7 @@ class Received(Message):
 
     async def dead_letter(self, reason: str = "") -> None:
         """Move the message to the consumer group's dead-letter queue, with the first 1,024 bytes of `reason`."""
-        await self._home.put_aside(self, Failure(reason))
+        await self._home.dead_letter(self, Failure(reason))
         object.__setattr__(self, "_returned", True)
 
     @property
@@ -562,7 +562,7 @@ class Received(Message):
                 await owner.acknowledge(self)
                 return False
             if isinstance(error, DeadLetter):
-                await owner.put_aside(self, Failure.of(error))
+                await owner.dead_letter(self, Failure.of(error))
             elif isinstance(error, Suspend):
                 await owner.suspend(self, error.after)
             elif isinstance(error, Retry):

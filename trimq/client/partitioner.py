@@ -23,7 +23,7 @@ from trimq.message.names import LOGICAL_GROUP, check_topic
 
 __all__ = ["Partitioner", "Partitioners"]
 
-ROUTE_PATIENCE_S = 2.0
+ROUTE_WAIT_S = 2.0
 """How long a send waits for a route, which is enough for brokers that are registering. If no broker is a leader at all,
 as when a whole site starts, the send waits until its deadline.
 """
@@ -184,13 +184,13 @@ class Partitioners:
         if partitioner is not None:
             return partitioner
         check_topic(topic)
-        patience = anyio.current_time() + ROUTE_PATIENCE_S
+        patience = anyio.current_time() + ROUTE_WAIT_S
         deadline = deadline_for(self._instance.default_timeout)
         backoff = Backoff(self._instance.rng)
         while True:
             late = anyio.current_time() >= patience
             # Check this before fetching the route, so that a leader that registers in between causes no failure.
-            last_try = late and await self._anybody_leads()
+            last_try = late and await self._any_leader()
             try:
                 route, exists = await self._instance.routes.publish_route(topic, DEFAULT_TOPIC_QUEUES)
                 return self.known.get(topic) or self._open(topic, route, exists=exists)
@@ -205,7 +205,7 @@ class Partitioners:
                 )
             await anyio.sleep(pause)
 
-    async def _anybody_leads(self) -> bool:
+    async def _any_leader(self) -> bool:
         groups = (await self._instance.namesrv.cluster()).brokerAddrTable.values()
         return any(LEADER_ID in group.brokerAddrs for group in groups)
 

@@ -24,13 +24,13 @@ import anyio
 import anyio.abc
 
 from trimq.client.acks import ACK_GRACE_S, AckBatcher, AckPipeline
+from trimq.client.admin_requests import AdminRequests
 from trimq.client.callbacks import as_async
 from trimq.client.connection import Instance
-from trimq.client.delivery import InProcess, Offered, check_concurrency, run_handlers
+from trimq.client.delivery import InProcess, ReadyQueue, check_concurrency, run_handlers
 from trimq.client.encoding import decode_record, tags_of
 from trimq.client.filter_conflicts import require_no_conflict
 from trimq.client.model import Filter, Queue, Received, Start
-from trimq.client.operator_questions import Questions
 from trimq.client.options import DEFAULT_ATTEMPTS, INVISIBLE_MAX_S, PopOptions
 from trimq.client.prefetch import Prefetch
 from trimq.client.push_consumer import describe
@@ -52,7 +52,7 @@ from trimq.wire.codes import ResponseCode
 from trimq.wire.headers.pop import COUNT_MAX
 from trimq.wire.pop import Popped
 
-__all__ = ["Out", "Outstanding", "PopConsumer", "open_pop_consumer", "owner_of"]
+__all__ = ["Outstanding", "PopConsumer", "PopLease", "open_pop_consumer", "owner_of"]
 
 
 log = library_log(__name__)
@@ -66,7 +66,7 @@ EARLY = 0.95
 class Outstanding:
     """The state shared by all outstanding messages of one pop consumer."""
 
-    def __init__(self, instance: Instance, api: PopApi, options: PopOptions, offered: Offered) -> None:
+    def __init__(self, instance: Instance, api: PopApi, options: PopOptions, offered: ReadyQueue) -> None:
         self.instance = instance
         self.api = api
         self.group = options.group
@@ -74,7 +74,7 @@ class Outstanding:
         self.offered = offered
         self.ordered = options.ordered
         self.invisible_s = options.invisible
-        self.in_process: InProcess[Out, None] = InProcess()
+        self.in_process: InProcess[PopLease, None] = InProcess()
         self.passed_over: set[tuple[str, str]] = set()  # membership only
         """The (topic, replica group) pairs whose last message found no free handler."""
         self.loop = EventLoop()
@@ -96,9 +96,11 @@ class Outstanding:
         held = self.in_process.held
         if not held:
             return {}
-        quiet_s = self.loop.now() - max(self.finished_at, min(out._arrived for out in held))
+        quiet_s = self.loop.now() - max(self.finished_at, min(lease._arrived for lease in held))
         progress_ms = self.instance.clock.wall_ms() - round(quiet_s * 1000)
-        counts = Counter(MQ(brokerName=out.group, queueId=out.handle.queue, topic=out._stored_in) for out in held)
+        counts = Counter(
+            MQ(brokerName=lease.group, queueId=lease.handle.queue, topic=lease._stored_in) for lease in held
+        )
         return {
             mq: ProcessQueueInfo(cachedMsgCount=count, lastConsumeTimestamp=progress_ms) for mq, count in counts.items()
         }
@@ -109,8 +111,8 @@ class Outstanding:
             await anyio.sleep(self.invisible_s / 6)
             soon = anyio.current_time() + self.invisible_s / 2
             async with anyio.create_task_group() as tasks:
-                for out in list(self.in_process.held):
-                    for each in (out, *map(owner_of, out.batch or ())):
+                for lease in list(self.in_process.held):
+                    for each in (lease, *map(owner_of, lease.batch or ())):
                         if not each.done and each.expires < soon:
                             tasks.start_soon(each.prolong)
 
@@ -129,7 +131,7 @@ class Outstanding:
         self._withdrawn += self.offered.ready
         self.offered.ready.clear()
 
-    async def give_back(self) -> None:
+    async def release_all(self) -> None:
         """Release all messages that no handler has seen."""
         self.withdraw()
         await self.release_unseen(anyio.current_time())
@@ -138,8 +140,8 @@ class Outstanding:
         """Release the messages that are withdrawn, are stale prefetches, or have used half of their lease."""
 
         def is_fresh(message: Received) -> bool:
-            out = owner_of(message)
-            return out.stale_at > now and out.expires >= now + self.invisible_s / 2
+            lease = owner_of(message)
+            return lease.stale_at > now and lease.expires >= now + self.invisible_s / 2
 
         self._withdrawn += [message for message in self.offered.ready if not is_fresh(message)]
         if self._withdrawn:
@@ -149,10 +151,10 @@ class Outstanding:
             with anyio.move_on_after(ACK_GRACE_S, shield=True):
                 async with anyio.create_task_group() as tasks:
                     for message in unseen:
-                        tasks.start_soon(owner_of(message).give_back, message)
+                        tasks.start_soon(owner_of(message).release, message)
 
 
-class Out:
+class PopLease:
     """The lease on one outstanding message. It is the `MessageOwner` of that message."""
 
     __slots__ = (
@@ -259,11 +261,11 @@ class Out:
         self._all.finished_at = self._all.loop.now()
         policy = await self._all.retries.policy(message)
         if policy.is_last(message.attempt):
-            await self.put_aside(message, after_last_attempt(message, cause))
+            await self.dead_letter(message, after_last_attempt(message, cause))
         else:
             await self._give_up(policy.delay_after(message.attempt) or 0 if after is None else after.total_seconds())
 
-    async def put_aside(self, message: Received, cause: Failure) -> None:
+    async def dead_letter(self, message: Received, cause: Failure) -> None:
         # Use the replica group that delivered it, because the route's owner of a logical queue may be stale.
         popped_from = Queue(message.queue.topic, self.group, message.queue.id)
         try:
@@ -281,7 +283,7 @@ class Out:
     async def dead_letter_unseen(self, message: Received) -> None:
         """Dead-letter a message whose last attempt timed out. The caller must have called `entered`."""
         try:
-            await self.put_aside(message, Failure("the last attempt was not acknowledged"))
+            await self.dead_letter(message, Failure("the last attempt was not acknowledged"))
         except TrimqError as error:
             log.info(
                 "cannot dead-letter message, it will be redelivered", extra={"group": self._all.group, "error": error}
@@ -311,7 +313,7 @@ class Out:
         except TrimqError as error:
             log.info("cannot acknowledge a message that does not match the filter", extra={"error": error})
 
-    async def give_back(self, message: Received) -> None:
+    async def release(self, message: Received) -> None:
         """Release a message that no handler has seen."""
         self._all.passed_over.add((message.topic, self.group))
         try:
@@ -347,10 +349,10 @@ class Out:
         return handle
 
 
-def owner_of(message: Received) -> Out:
+def owner_of(message: Received) -> PopLease:
     """Return the lease of a pop consumer's message."""
     owner = message._home
-    assert isinstance(owner, Out), "every message of a pop consumer has a lease"
+    assert isinstance(owner, PopLease), "every message of a pop consumer has a lease"
     return owner
 
 
@@ -388,7 +390,7 @@ class PopConsumer:
         self._broker = BrokerApi(instance)
         self._api = PopApi(instance, options.group)
         self._tasks = tasks
-        self._offered = Offered()
+        self._offered = ReadyQueue()
         self._outstanding = Outstanding(instance, self._api, options, self._offered)
         self._pollers: dict[tuple[str, str], anyio.CancelScope] = {}
         self._topics = dict(options.topics)
@@ -422,12 +424,12 @@ class PopConsumer:
 
     def _admit(self, message: Received) -> bool:
         """Return whether to deliver the message. Dead-letter it if it is past the client-side `max_attempts`."""
-        out = owner_of(message)
-        if out.expires <= self._loop.now():
+        lease = owner_of(message)
+        if lease.expires <= self._loop.now():
             return False
         if message.attempt > self._attempts_max:
-            out.entered(message)
-            self._tasks.start_soon(out.dead_letter_unseen, message)
+            lease.entered(message)
+            self._tasks.start_soon(lease.dead_letter_unseen, message)
             return False
         return True
 
@@ -475,11 +477,11 @@ class PopConsumer:
         async def handle(message: Received) -> None:
             await call(message)
             if not self._options.ordered:
-                out = owner_of(message)
-                if out.group not in pipelines:
-                    batcher = self._outstanding.acks(out.group)
-                    pipelines[out.group] = AckPipeline(batcher, acks, self._instance.default_timeout)
-                out.pipeline = pipelines[out.group]
+                lease = owner_of(message)
+                if lease.group not in pipelines:
+                    batcher = self._outstanding.acks(lease.group)
+                    pipelines[lease.group] = AckPipeline(batcher, acks, self._instance.default_timeout)
+                lease.pipeline = pipelines[lease.group]
 
         async with anyio.create_task_group() as work:
             if extend:
@@ -528,7 +530,7 @@ class PopConsumer:
 
     async def _join(self) -> None:
         """Register with the brokers and start polling."""
-        await self._instance.beat()
+        await self._instance.heartbeat_all()
         for topic in self._topics:
             self._route_changed(topic)
 
@@ -669,21 +671,21 @@ class PopConsumer:
             if (queue := queues.get(place)) is None:
                 logical = route is not None and bool(route.owners) and popped.handle.retry == NORMAL
                 queue = queues[place] = Queue(topic, LOGICAL_GROUP if logical else group, popped.handle.queue)
-            out = Out(outstanding, group, topic, popped, now, stale_at)
-            message = decode_record(popped.record, queue, tags, out)
+            lease = PopLease(outstanding, group, topic, popped, now, stale_at)
+            message = decode_record(popped.record, queue, tags, lease)
             if message is None:
-                self._tasks.start_soon(out.drop)  # the tag's hash matched, but the tag does not
+                self._tasks.start_soon(lease.drop)  # the tag's hash matched, but the tag does not
                 continue
             if popped.count or message.topic != topic:
                 message = replace(message, attempt=message.attempt + popped.count, topic=topic)
             if not ordered:
                 ready.append(message)
             elif place not in successors:
-                out.batch = successors[place] = deque()
+                lease.batch = successors[place] = deque()
                 ready.append(message)
             else:
-                out.batch = successors[place]
-                out.batch.append(message)
+                lease.batch = successors[place]
+                lease.batch.append(message)
         if ready:
             self._offered.offer(ready)
         if self._stopped:
@@ -705,9 +707,9 @@ class PopConsumer:
 
     async def _leave(self) -> None:
         """Wait for handlers and prefetches to finish, then release the undelivered messages."""
-        await self._outstanding.in_process.let_end()
-        await self._prefetching.let_end()
-        await self._outstanding.give_back()
+        await self._outstanding.in_process.wait_finished()
+        await self._prefetching.wait_finished()
+        await self._outstanding.release_all()
 
 
 @asynccontextmanager
@@ -724,10 +726,10 @@ async def open_pop_consumer(
             await consumer._discover()
             instance.add_consumer(consumer)
             stop_watching = instance.routes.watch(consumer._route_changed)
-            stop_responding = instance.feature(Questions).add_report(options.group, consumer._running_info)
+            stop_responding = instance.feature(AdminRequests).add_report(options.group, consumer._running_info)
             try:
                 if options.strict_filter:
-                    require_no_conflict(options.group, await instance.beat())
+                    require_no_conflict(options.group, await instance.heartbeat_all())
                 await consumer._join()
                 tasks.start_soon(consumer._outstanding.release_waiting)
                 if options.patterns:

@@ -664,7 +664,7 @@ class InFlight:
             pid=pid,
             batching=self._options.auto_batch,
             moved_on=self.partitioners.moved_on,
-            rehome=self._rehome,
+            reassign=self._reassign,
             refused_here=self._refused_here,
             no_such_queue=self.rerouter.refused,
             loop=self.loop,
@@ -672,7 +672,7 @@ class InFlight:
         self._tasks.start_soon(driver.run)
         return driver
 
-    def _rehome(self, driver: Sender, slots: list[Slot]) -> None:
+    def _reassign(self, driver: Sender, slots: list[Slot]) -> None:
         """Move unpinned messages from an unhealthy replica group to a healthy one, if there is one."""
         moved = False
         for slot in slots:

@@ -348,11 +348,11 @@ class _ReadAhead:
     def has_capacity(self, reader: Reader) -> bool:
         return len(reader.process) * 2 <= READ_AHEAD
 
-    def arrived(self, holding: QueueLease, messages: list[Received]) -> None:
+    def arrived(self, lease: QueueLease, messages: list[Received]) -> None:
         self.ready.extend(messages)
         self.news.set()
 
-    def forgot(self, holding: QueueLease) -> None:
+    def forgot(self, lease: QueueLease) -> None:
         """Do nothing: this sink keeps no byte count."""
 
     def entered(self, message: Received) -> None:
@@ -361,27 +361,27 @@ class _ReadAhead:
     def left(self, message: Received) -> None:
         """Do nothing: message blocks are not tracked."""
 
-    def finished(self, holding: QueueLease, message: Received) -> None:
-        holding.process.finish(message.offset, len(message.body))
-        if self.has_capacity(holding.reader):
-            holding.reader.nudge()
+    def finished(self, lease: QueueLease, message: Received) -> None:
+        lease.process.finish(message.offset, len(message.body))
+        if self.has_capacity(lease.reader):
+            lease.reader.nudge()
 
-    async def send_back(self, holding: QueueLease, message: Received, after: timedelta | None, cause: Failure) -> None:
+    async def send_back(self, lease: QueueLease, message: Received, after: timedelta | None, cause: Failure) -> None:
         raise _not_acknowledged()
 
-    async def put_aside(self, holding: QueueLease, message: Received, cause: Failure) -> None:
+    async def dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None:
         raise _not_acknowledged()
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
         await send_reply(self._instance, message, body, tag=tag, own=properties)
 
-    async def suspend(self, holding: QueueLease, message: Received, after: timedelta) -> None:
+    async def suspend(self, lease: QueueLease, message: Received, after: timedelta) -> None:
         raise _not_acknowledged()
 
-    async def settle(self, holding: QueueLease) -> None:
+    async def settle(self, lease: QueueLease) -> None:
         """Do nothing: a pull consumer has no handlers to wait for."""
 
-    def is_settled(self, holding: QueueLease) -> bool:
+    def is_settled(self, lease: QueueLease) -> bool:
         return True
 
 
@@ -403,7 +403,7 @@ class _Unacknowledged:
     async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
         raise _not_acknowledged()
 
-    async def put_aside(self, message: Received, cause: Failure) -> None:
+    async def dead_letter(self, message: Received, cause: Failure) -> None:
         raise _not_acknowledged()
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:

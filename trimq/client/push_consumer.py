@@ -14,12 +14,12 @@ from math import inf
 import anyio
 import anyio.abc
 
+from trimq.client.admin_requests import AdminRequests, ConsumerStats
 from trimq.client.assignment import Assignment
 from trimq.client.connection import Instance
 from trimq.client.delivery import HandlerQueue, check_concurrency, run_handlers
 from trimq.client.filter_conflicts import require_no_conflict
 from trimq.client.model import EVERYTHING, Filter, Queue, Rebalance, Received, Start
-from trimq.client.operator_questions import Questions, Running
 from trimq.client.options import ConsumerOptions, PushOptions
 from trimq.client.queue_reader import QueueLease, Reader
 from trimq.client.requests import filter_kind
@@ -148,7 +148,7 @@ class PushConsumer:
         self._checkpoint = EventLoop().checkpoint
         self._changes = RebalanceListeners()
         readers: dict[Queue, Reader] = {}
-        self._running = Running(instance, options, readers)
+        self._running = ConsumerStats(instance, options, readers)
         self._delivery = HandlerQueue(instance, options, readers, self._running, tasks)
         self._assignment = Assignment(instance, options, readers, self._delivery, tasks, self._changed)
         self._instance = instance
@@ -173,11 +173,11 @@ class PushConsumer:
             if isinstance(owner, QueueLease):
                 if owner.process.dropped:
                     continue
-                if self._pace is not None and not await self._my_turn(self._pace, message, owner):
+                if self._pace is not None and not await self._wait_for_rate_limit(self._pace, message, owner):
                     continue
             return message
 
-    async def _my_turn(self, pace: Pace, message: Received, owner: QueueLease) -> bool:
+    async def _wait_for_rate_limit(self, pace: Pace, message: Received, owner: QueueLease) -> bool:
         """Wait for the rate limiter, and return False if the queue was revoked meanwhile.
 
         If cancelled, put the message back.
@@ -336,7 +336,7 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
     Entering waits for the first assignment, so that messages sent afterwards are delivered. Exiting stops delivery,
     gives handlers five seconds to finish, commits the offsets and leaves the group.
     """
-    if not options.broadcast and instance.feature(Questions).of(options.group):
+    if not options.broadcast and instance.feature(AdminRequests).of(options.group):
         log.warning(
             "this client subscribes twice in the same consumer group but counts as one member, so each consumer "
             "may receive the other's messages: subscribe once with all topics and use run(concurrency=...), or "
@@ -350,10 +350,10 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
             await assignment.discover()
             instance.add_consumer(consumer)
             stop_watching = instance.routes.watch(consumer._route_changed)
-            stop_responding = instance.feature(Questions).add(consumer)
+            stop_responding = instance.feature(AdminRequests).add(consumer)
             try:
                 if options.strict_filter:
-                    require_no_conflict(options.group, await instance.beat())
+                    require_no_conflict(options.group, await instance.heartbeat_all())
                 await assignment.join()
                 if options.patterns:
                     wildcards = Wildcards(instance, options, consumer._take_matches, broadcast=options.broadcast)
@@ -366,10 +366,10 @@ async def open_push_consumer(instance: Instance, options: PushOptions) -> AsyncI
                 yield consumer
                 consumer._delivery.warn_unacknowledged()
                 consumer.stop()
-                await consumer._delivery.in_process.let_end()
+                await consumer._delivery.in_process.wait_finished()
             except anyio.get_cancelled_exc_class():
                 consumer.stop()
-                await consumer._delivery.in_process.let_end()
+                await consumer._delivery.in_process.wait_finished()
                 raise
             finally:
                 consumer.stop()

@@ -75,7 +75,7 @@ class QueueLocks:
         since = self._held.get(queue)
         return since is not None and anyio.current_time() - since < LOCK_RENEW_S
 
-    async def give_back(self, queues: Iterable[Queue]) -> None:
+    async def release(self, queues: Iterable[Queue]) -> None:
         """Release locks. A lock that cannot be released now expires on the broker."""
         held = [queue for queue in queues if self._held.pop(queue, None) is not None]
         for group, some in self._api.by_owner(held).items():

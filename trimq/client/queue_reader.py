@@ -128,9 +128,9 @@ class Sink(Protocol):
         """Return how many messages may be read now."""
         ...
 
-    def arrived(self, holding: QueueLease, messages: list[Received]) -> None: ...
+    def arrived(self, lease: QueueLease, messages: list[Received]) -> None: ...
 
-    def forgot(self, holding: QueueLease) -> None:
+    def forgot(self, lease: QueueLease) -> None:
         """Stop accounting for the unfinished messages of a lease that was dropped."""
         ...
 
@@ -138,23 +138,23 @@ class Sink(Protocol):
 
     def left(self, message: Received) -> None: ...
 
-    def finished(self, holding: QueueLease, message: Received) -> None: ...
+    def finished(self, lease: QueueLease, message: Received) -> None: ...
 
     async def send_back(
-        self, holding: QueueLease, message: Received, after: timedelta | None, cause: Failure
+        self, lease: QueueLease, message: Received, after: timedelta | None, cause: Failure
     ) -> None: ...
 
-    async def put_aside(self, holding: QueueLease, message: Received, cause: Failure) -> None: ...
+    async def dead_letter(self, lease: QueueLease, message: Received, cause: Failure) -> None: ...
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None: ...
 
-    async def suspend(self, holding: QueueLease, message: Received, after: timedelta) -> None: ...
+    async def suspend(self, lease: QueueLease, message: Received, after: timedelta) -> None: ...
 
-    async def settle(self, holding: QueueLease) -> None:
+    async def settle(self, lease: QueueLease) -> None:
         """Stop delivering a lease's messages, and wait until none of them is in a handler."""
         ...
 
-    def is_settled(self, holding: QueueLease) -> bool: ...
+    def is_settled(self, lease: QueueLease) -> bool: ...
 
 
 class QueueLease:
@@ -206,9 +206,9 @@ class QueueLease:
         if not self.process.dropped:
             await self.sink.send_back(self, message, after, cause)
 
-    async def put_aside(self, message: Received, cause: Failure) -> None:
+    async def dead_letter(self, message: Received, cause: Failure) -> None:
         if not self.process.dropped:
-            await self.sink.put_aside(self, message, cause)
+            await self.sink.dead_letter(self, message, cause)
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
         await self.sink.reply(message, body, tag, properties)
@@ -234,7 +234,7 @@ class Reader:
         """The uid of the queue that the offsets refer to. None if not requested yet, or 0 if the broker has none."""
         self._moved = moved
         """Called when the broker redirects the reader to another offset, which invalidates the cached commit."""
-        self.holding = QueueLease(sink, self, offset)
+        self.lease = QueueLease(sink, self, offset)
         """The lease of the unfinished messages. A seek replaces it."""
         self.scope = anyio.CancelScope()
         self._instance = instance
@@ -259,7 +259,7 @@ class Reader:
 
     @property
     def process(self) -> ProcessQueue:
-        return self.holding.process
+        return self.lease.process
 
     @property
     def position(self) -> int:
@@ -280,7 +280,7 @@ class Reader:
 
     def _begin_at(self, offset: int) -> None:
         self._forget()
-        self.holding = QueueLease(self._sink, self, offset)
+        self.lease = QueueLease(self._sink, self, offset)
 
     def drop(self) -> None:
         """Stop reading, because the queue was released."""
@@ -288,8 +288,8 @@ class Reader:
         self.scope.cancel()
 
     def _forget(self) -> None:
-        self.holding.process.dropped = True
-        self._sink.forgot(self.holding)
+        self.lease.process.dropped = True
+        self._sink.forgot(self.lease)
 
     @property
     def waiting(self) -> bool:
@@ -345,7 +345,7 @@ class Reader:
     async def _read_once(self) -> None:
         if self._recreated:
             await self._confirm_queue()
-        holding = self.holding
+        lease = self.lease
         offset = self.position
         began = anyio.current_time()
         count = max(1, min(self._sink.capacity(self), PULL_COUNT_MAX))
@@ -364,7 +364,7 @@ class Reader:
         )
         self.last_pull_ms = self._instance.clock.wall_ms()
         self.last_pull_s = anyio.current_time() - began
-        if holding is self.holding:
+        if lease is self.lease:
             self._take(pulled, offset)
         if pulled.code == ResponseCode.PULL_OFFSET_MOVED:
             self._moved_by = address
@@ -388,14 +388,14 @@ class Reader:
             self._moved()
             return
         self.uid = self.uid or pulled.uid
-        holding = self.holding
+        lease = self.lease
         messages: list[Received] = []
         if pulled.code == ResponseCode.SUCCESS:
-            messages = decode_records(pulled.body, self.queue, self._wanted, holding)
+            messages = decode_records(pulled.body, self.queue, self._wanted, lease)
         size = sum(len(message.body) for message in messages)
-        holding.process.add([message.offset for message in messages], max(pulled.next_offset, offset), size)
+        lease.process.add([message.offset for message in messages], max(pulled.next_offset, offset), size)
         if messages:
-            self._sink.arrived(holding, messages)
+            self._sink.arrived(lease, messages)
 
     def _address(self) -> str:
         view = self._instance.routes.group(self._instance.routes.owner(self.queue))

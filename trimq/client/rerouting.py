@@ -17,7 +17,7 @@ import anyio.abc
 from trimq.client.batcher import Slot
 from trimq.client.connection import Instance
 from trimq.client.model import Queue
-from trimq.client.partitioner import ROUTE_PATIENCE_S, Partitioner, Partitioners
+from trimq.client.partitioner import ROUTE_WAIT_S, Partitioner, Partitioners
 from trimq.client.timing import Backoff
 from trimq.errors import TrimqError
 
@@ -87,7 +87,7 @@ class Rerouter:
 
     async def _reroute(self, topic: str, hold: Hold) -> None:
         known, backoff = self._partitioners.known, Backoff(self._instance.rng)
-        with anyio.move_on_after(ROUTE_PATIENCE_S):  # the name server may learn of the change later than the client
+        with anyio.move_on_after(ROUTE_WAIT_S):  # the name server may learn of the change later than the client
             while topic in known and any(queue in known[topic].sorted for queue in hold.refusals):
                 await anyio.sleep(backoff.next_s())
                 with suppress(TrimqError):

@@ -335,7 +335,7 @@ ROUTE_REFRESH_S = 30.0
 ROUTE_MISSING_S = 1.0
 """The longest interval between queries for a wanted topic that does not exist yet."""
 
-ROUTE_HEARD_S = 1.0
+ROUTE_DISCOVERED_S = 1.0
 """The first refresh interval for a newly discovered topic, which is usually not a new one."""
 
 ROUTE_EXPECTED_S = 0.05
@@ -494,7 +494,7 @@ class Routes:
         self._routes[topic] = route
         if topic in self._wanted and (before is None or not before.has_queues_of(route)):
             seen_to_change = before is not None or topic in self._absent
-            self._refresh_soon(topic, ROUTE_EXPECTED_S if seen_to_change else ROUTE_HEARD_S)
+            self._refresh_soon(topic, ROUTE_EXPECTED_S if seen_to_change else ROUTE_DISCOVERED_S)
         self._absent.discard(topic)
         if topic in self._created:
             self._created[topic].difference_update(group.name for group in route.groups)
@@ -519,7 +519,7 @@ class Routes:
         if topic not in self._routes:
             self.expect(topic)
         elif new:
-            self._refresh_soon(topic, ROUTE_HEARD_S)
+            self._refresh_soon(topic, ROUTE_DISCOVERED_S)
 
     def expect(self, topic: str) -> None:
         """Refresh a missing wanted topic soon, because it may be about to be created."""
@@ -534,7 +534,7 @@ class Routes:
             self._refresh_soon(topic, ROUTE_EXPECTED_S)
 
     def moved(self, topic: str) -> None:
-        """Refresh a wanted topic promptly, because a leader or a logical queue is not where its route says."""
+        """Refresh a wanted topic promptly, because a leader or a logical queue has moved."""
         young = self._young.get(topic)
         if topic in self._wanted and (young is None or young.pause > ROUTE_EXPECTED_S):
             self._refresh_soon(topic, ROUTE_EXPECTED_S)

@@ -15,7 +15,7 @@ The task is a state machine. Its state is the first one whose condition holds:
 | changing | this replica only forwards to the leader | wait for the responses in flight | connecting |
 | ready | there is a link | transmit the accumulator's requests | any other |
 
-`_validate` interprets responses. There are two ways to get none:
+`_handle_response` interprets responses. There are two ways to get none:
 
 - The connection is lost. Everything in flight on it is doubtful, and the accumulator restarts immediately at another
   replica, which holds or forwards the requests until there is a leader.
@@ -78,7 +78,7 @@ ERROR_ATTEMPTS_MAX = 3
 
 _STORED = frozenset({0, 10, 11, 12})
 
-_REFUSED_FOR_GOOD = frozenset(
+_PERMANENT_REJECTIONS = frozenset(
     {
         ResponseCode.MESSAGE_ILLEGAL,
         ResponseCode.INVALID_PARAMETER,
@@ -130,7 +130,7 @@ class Sender:
         pid: str | None,
         batching: bool,
         moved_on: Callable[[Queue], None],
-        rehome: Callable[[Sender, list[Slot]], None],
+        reassign: Callable[[Sender, list[Slot]], None],
         refused_here: Callable[[list[Slot], TrimqError], None],
         no_such_queue: Callable[[list[Slot], TrimqError], None],
         loop: EventLoop,
@@ -150,7 +150,7 @@ class Sender:
         self._producer_group = producer_group
         self._pid = pid
         self._moved_on = moved_on
-        self._rehome = rehome
+        self._reassign = reassign
         self._refused_here = refused_here
         self._no_such_queue = no_such_queue
         self._loop = loop
@@ -177,7 +177,7 @@ class Sender:
         """
         self._changing = False
         self._silent = False
-        self._heard = 0.0
+        self._last_response_at = 0.0
         """The time of the link's last response, or at which it last had nothing in flight."""
         self._slow_until = 0.0
         """The time until which other groups are preferred, because this one responded slowly."""
@@ -224,7 +224,7 @@ class Sender:
             return
         if not self.accumulator.in_flight:
             self._wake.set()
-        elif now - self._heard >= STALL_S and now >= self._request_at:
+        elif now - self._last_response_at >= STALL_S and now >= self._request_at:
             self._request_at = now + RETRY_S
             self._silent = True
             self._wake.set()
@@ -275,7 +275,7 @@ class Sender:
         link = self._link
         if link is None or not self.accumulator.in_flight:
             return
-        silent = anyio.current_time() - self._heard
+        silent = anyio.current_time() - self._last_response_at
         if silent >= SILENT_S:
             self._abandon(f"{link.addr} has not responded for {silent:.1f} s")
             return
@@ -315,7 +315,7 @@ class Sender:
         if not self.accumulator.unsettled:
             self.accumulator.sequenced = self._pid is not None and link.is_trimq
         self._link = link
-        self._heard = anyio.current_time()
+        self._last_response_at = anyio.current_time()
 
     async def _follow_route(self, queue: Queue) -> None:
         """Switch to a logical queue's current owner, unless requests may have been stored in the unhealthy old one."""
@@ -348,7 +348,7 @@ class Sender:
             self._lost(link, channel.close_reason)
             return
         if not accumulator.in_flight:
-            self._heard = anyio.current_time()
+            self._last_response_at = anyio.current_time()
             if self._changing:
                 self._changing = False
                 self._link = None
@@ -408,16 +408,16 @@ class Sender:
     def _on_reply(self, link: Link, request: SealedBatch, reply: Reply) -> None:
         if isinstance(reply, Command):
             now = anyio.current_time()
-            if (took := now - self._heard) > SLOW_S:
+            if (took := now - self._last_response_at) > SLOW_S:
                 self._slow_until = now + min(SLOW_TIMES * took, SLOW_MAX_S)
-            self._heard = now
-            self._validate(link, request, reply)
+            self._last_response_at = now
+            self._handle_response(link, request, reply)
         else:
             self._lost(link, reply.message)
         if self.accumulator.due or self._link is None or self._changing:
             self._wake.set()
 
-    def _validate(self, link: Link, request: SealedBatch, response: Command) -> None:
+    def _handle_response(self, link: Link, request: SealedBatch, response: Command) -> None:
         of_this_group = self._logical is None or link is self._link
         news = of_this_group and self._instance.note_leader(self._view, response)
         if news and self._view.leader is not None:
@@ -433,7 +433,7 @@ class Sender:
             self._refuse(link, request, BrokerError(code, response.remark, address=link.addr))
         elif code == ResponseCode.NOT_LEADER_FOR_QUEUE:
             self._moved(link, request, response)
-        elif code in _REFUSED_FOR_GOOD:
+        elif code in _PERMANENT_REJECTIONS:
             if code == ResponseCode.INVALID_PARAMETER and self._replace_queue(link, request):
                 return
             reason = response.remark or str(response.code)
@@ -457,7 +457,7 @@ class Sender:
     def _stored(self, link: Link, request: SealedBatch, response: Command) -> None:
         if not self.accumulator.responded(request, stored=True):
             return
-        self._well()
+        self._mark_healthy()
         if request.atomic:
             self._stored_together(link, request, response)
             return
@@ -641,9 +641,9 @@ class Sender:
             log.info("replica group is unreachable", extra={"group": self.group, "reason": reason.message})
         movable = self.accumulator.take_unpinned()
         if movable:
-            self._rehome(self, movable)
+            self._reassign(self, movable)
 
-    def _well(self) -> None:
+    def _mark_healthy(self) -> None:
         self._hops = 0
         if not self.healthy:
             self.healthy = True

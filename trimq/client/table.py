@@ -101,7 +101,7 @@ class Table(Mapping[str, bytes]):
         """
         self._check()
         api = BrokerApi(self._instance)
-        self._take_up(await self._reader.queues(self.topic))
+        self._add_queues(await self._reader.queues(self.topic))
         if not self._read:
             raise NoRoute(
                 f"topic {self.topic!r} has no readable queue",
@@ -163,9 +163,9 @@ class Table(Mapping[str, bytes]):
 
     def _route_changed(self, topic: str) -> None:
         if topic == self.topic and (route := self._instance.routes.known(topic)) is not None:
-            self._take_up(route.read_queues)
+            self._add_queues(route.read_queues)
 
-    def _take_up(self, queues: Sequence[Queue]) -> None:
+    def _add_queues(self, queues: Sequence[Queue]) -> None:
         for queue in queues:
             if queue not in self._read:
                 self._read[queue] = self._goals[queue] = 0

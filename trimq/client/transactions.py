@@ -80,7 +80,7 @@ class Transaction:
         self._half: Receipt | None = None
         self._outcome: Outcome | None = None
         self.receipt: Receipt | None = None
-        """The receipt, once the message is committed. It stays None except for plain queues on trimq brokers.
+        """The receipt of the committed message, or None. Only trimq brokers return one, and only for plain queues.
         """
 
     @property
@@ -207,7 +207,7 @@ class _NoOwner:
     async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
         self._refuse()
 
-    async def put_aside(self, message: Received, cause: Failure) -> None:
+    async def dead_letter(self, message: Received, cause: Failure) -> None:
         self._refuse()
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
@@ -231,7 +231,7 @@ class Checks:
         """Register a `check` callback for a producer group, and return a function that unregisters it."""
         if self._limiter is None:
             self._limiter = anyio.CapacityLimiter(CHECKS_AT_ONCE)
-            self._instance.tasks.start_soon(self._keep_learning)
+            self._instance.tasks.start_soon(self._discover_brokers)
         self._checkers.setdefault(producer_group, []).append(checker)
         self._instance.heartbeat_soon()
 
@@ -240,7 +240,7 @@ class Checks:
 
         return remove
 
-    async def _keep_learning(self) -> None:
+    async def _discover_brokers(self) -> None:
         """Keep discovering brokers, so that all of them get this producer group's heartbeats."""
         while True:
             pause = LEARN_S

@@ -1,10 +1,11 @@
 """Admin requests that a broker relays to a consumer.
 
 They reset its offsets (code 220), query its offsets (221) or its status (307), or have it process one message now
-(309). `Questions` handles them for all consumers of a client, and responds immediately except to 309. That message goes
-to the consumer's handler like any other, but outside its queues and offsets, and the handler's outcome is the response.
+(309). `AdminRequests` handles them for all consumers of a client, and responds immediately except to 309. That message
+goes to the consumer's handler like any other, but outside its queues and offsets, and the handler's outcome is the
+response.
 
-`Running` collects a push consumer's statistics for `mqadmin consumerStatus`. It also feeds the message trace.
+`ConsumerStats` collects a push consumer's statistics for `mqadmin consumerStatus`. It also feeds the message trace.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from trimq.wire.codes import RequestCode, ResponseCode
 from trimq.wire.command import FLAG_RESPONSE, Command, encode
 from trimq.wire.headers.offset import ConsumerStatusHeader, ResetClientHeader
 
-__all__ = ["ConsumeRates", "Direct", "InspectedConsumer", "Questions", "Running"]
+__all__ = ["AdminRequests", "ConsumeRates", "ConsumerStats", "DirectDelivery", "InspectedConsumer"]
 
 SPAN_S: Final = 60.0
 """The window over which rates are computed."""
@@ -48,7 +49,7 @@ SAMPLE_S: Final = 5.0
 
 
 class InspectedConsumer(Protocol):
-    """The part of a consumer that `Questions` uses."""
+    """The part of a consumer that `AdminRequests` uses."""
 
     group: str
     _ordered: bool
@@ -66,7 +67,7 @@ class InspectedConsumer(Protocol):
         ...
 
 
-class Questions:
+class AdminRequests:
     """The handler of admin requests for all consumers of one client."""
 
     def __init__(self, instance: Instance) -> None:
@@ -126,7 +127,7 @@ class Questions:
         consumers = self.of(group)
         if not consumers:
             return _respond(command, ResponseCode.SYSTEM_ERROR, f"this client has no consumer of group {group}")
-        owner = Direct(self._instance, addr, command, ordered=consumers[0]._ordered)
+        owner = DirectDelivery(self._instance, addr, command, ordered=consumers[0]._ordered)
         queue = Queue(command.ext.get("topic", ""), command.ext.get("brokerName", ""), 0)
         try:
             (message,) = decode_records(command.body, queue, Tag(), owner)
@@ -137,7 +138,7 @@ class Questions:
         return None
 
 
-class Direct:
+class DirectDelivery:
     """The owner of a message that a broker sent for direct processing. It responds with the handler's outcome."""
 
     def __init__(self, instance: Instance, addr: str, command: Command, *, ordered: bool) -> None:
@@ -167,7 +168,7 @@ class Direct:
     async def send_back(self, message: Received, after: timedelta | None, cause: Failure) -> None:
         self._notify("CR_LATER", "the handler failed or requested a retry")
 
-    async def put_aside(self, message: Received, cause: Failure) -> None:
+    async def dead_letter(self, message: Received, cause: Failure) -> None:
         self._notify("CR_LATER", f"the handler would dead-letter the message: {cause.reason}")
 
     async def reply(self, message: Received, body: bytes, tag: str | None, properties: Mapping[str, str]) -> None:
@@ -255,7 +256,7 @@ def _status(counts: _Counts, then: _Counts, span: float) -> ConsumeStatus:
     )
 
 
-class Running:
+class ConsumerStats:
     """The statistics of a push consumer, updated for each pull and each message block."""
 
     def __init__(self, instance: Instance, options: PushOptions, readers: Mapping[Queue, Reader]) -> None:
