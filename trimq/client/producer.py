@@ -173,8 +173,8 @@ class Producer:
     async def send(self, message: Message, /, *, queue: Queue | None = None) -> Receipt:
         """Send one message, and return its receipt once it is stored.
 
-        Failovers, lost connections and transient errors are retried until the deadline of the caller's cancel scope
-        (`move_on_after`, `fail_after`), or for the client's default timeout if there is none. If the call is cancelled,
+        Failovers, lost connections and transient errors are retried until the caller's deadline (a cancel scope, or
+        `timeout` in the blocking API), or for the client's default timeout if there is none. If the call is cancelled,
         the message may have been stored, and it is safe to send the same `Message` again.
 
         Args:

@@ -65,7 +65,8 @@ class Wildcards:
     async def begin(self) -> None:
         """Run the first query.
 
-        Raises `TrimqError` unless all replica groups respond, since any may have the oldest subscription time."""
+        Raises `TrimqError` unless all replica groups respond, since any may have the oldest subscription time.
+        """
         if failures := await self._query_all(deadline_for(self._instance.default_timeout)):
             raise failures[0]
         await self._notify()
